@@ -146,7 +146,7 @@ impl Store {
             backend.caller_state().delete_later(pending);
             return;
         }
-        on_response(self, receiver.into_future(), move |result| {
+        on_response(self, receiver, move |result| {
             // Leave every error to the backend, which logs the errors that are final.
             let is_done = matches!(&result, Ok(Ok(response)) if !must_repeat_cleanup(response));
             if !is_done {

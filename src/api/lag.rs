@@ -107,7 +107,7 @@ async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
     });
     // A backend that has ended runs no task, but it ends all pauses.
     let backend_end = pin!(pause(store, Duration::MAX));
-    match select(receiver.into_future(), backend_end).await {
+    match select(receiver, backend_end).await {
         Either::Left((Ok(result), _)) => result?,
         Either::Left((Err(_), _)) | Either::Right(_) => return Err(store.shutdown_error()),
     }

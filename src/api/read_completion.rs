@@ -126,5 +126,5 @@ pub(super) fn submit_deferred(
 ) -> Result<PendingResponse> {
     let (submission, receiver) = Submission::new(request, timeout);
     backend.submit(submission, SubmitMode::Deferred)?;
-    Ok(PendingResponse::new(receiver.into_future()))
+    Ok(PendingResponse::new(receiver))
 }

@@ -76,7 +76,7 @@ impl Store {
     pub(crate) fn start(&self, request: Request, timeout: Duration) -> Result<PendingResponse> {
         let (submission, receiver) = Submission::new(request, timeout);
         self.backend.submit(submission, SubmitMode::Async)?;
-        Ok(PendingResponse::new(receiver.into_future()))
+        Ok(PendingResponse::new(receiver))
     }
 
     /// Blocks the thread until `poll` is ready: see [`block_on`].

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use crate::base::sync::oneshot::{self, AsyncReceiver};
+use crate::base::sync::oneshot::{self, Receiver};
 use crate::base::sync::thread::{self, JoinHandle};
 use crate::error::{Error, Result};
 
@@ -30,7 +30,7 @@ pub struct BlockingCall<T>(BlockingCallState<T>);
 enum BlockingCallState<T> {
     New(Box<dyn FnOnce() -> Result<T> + Send>),
     /// The thread that runs the call, and a channel that signals when the call has returned.
-    Running(JoinHandle<Result<T>>, AsyncReceiver<()>),
+    Running(JoinHandle<Result<T>>, Receiver<()>),
     Ended,
 }
 
@@ -59,7 +59,7 @@ impl<T: Send + 'static> BlockingCall<T> {
 #[expect(clippy::disallowed_methods, reason = "joined when the call is awaited")]
 fn start<T: Send + 'static>(
     run: Box<dyn FnOnce() -> Result<T> + Send>,
-) -> Result<(JoinHandle<Result<T>>, AsyncReceiver<()>)> {
+) -> Result<(JoinHandle<Result<T>>, Receiver<()>)> {
     let (end_signal, ended) = oneshot::channel();
     let thread = thread::Builder::new().name("quorate-call".to_owned()).spawn(move || {
         let result = run();
@@ -69,7 +69,7 @@ fn start<T: Send + 'static>(
         result
     });
     let thread = thread.map_err(|error| Error::io("cannot start a thread", error))?;
-    Ok((thread, ended.into_future()))
+    Ok((thread, ended))
 }
 
 fn join<T>(thread: JoinHandle<Result<T>>) -> Result<T> {

@@ -71,7 +71,7 @@ impl NodeShared {
         let result = match self.submit(submission, SubmitMode::Async) {
             Ok(()) => receiver
                 .recv_timeout(timeout.saturating_add(self.slow_disk_timeout))
-                .unwrap_or_else(|_| Err(late().with_unknown_outcome())),
+                .unwrap_or_else(|| Err(late().with_unknown_outcome())),
             Err(error) => Err(error),
         };
         match result.and_then(FromResponse::from_response).and_then(changed_member) {

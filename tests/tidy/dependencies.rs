@@ -157,13 +157,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         "only nodes, clients and blocking workers start threads, and only blocking calls park them",
     ),
     (
-        &[
-            "parking_lot",
-            "crossbeam_channel",
-            "crossbeam_utils",
-            "std::sync::atomic",
-            "use oneshot",
-        ],
+        &["parking_lot", "crossbeam_channel", "crossbeam_utils", "std::sync::atomic"],
         &[
             "src/base/sync/mod.rs",
             // In the following modules, no thread blocks while it holds a lock.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::api::Store;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
-use crate::base::sync::oneshot::{AsyncReceiver, RecvError};
+use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::error::Result;
 use crate::requests::{Request, Submission, SubmitMode};
 
@@ -16,7 +16,7 @@ use crate::requests::{Request, Submission, SubmitMode};
 pub(crate) fn run_after(store: &Store, span: Duration, task: impl FnOnce() + Send + 'static) {
     let (submission, receiver) = Submission::new(Request::Pause, span);
     if store.backend().submit(submission, SubmitMode::Deferred).is_ok() {
-        on_response(store, receiver.into_future(), move |expired| {
+        on_response(store, receiver, move |expired| {
             if matches!(expired, Ok(Ok(_))) {
                 task();
             }
@@ -27,7 +27,7 @@ pub(crate) fn run_after(store: &Store, span: Duration, task: impl FnOnce() + Sen
 /// Calls `callback` with the response when it arrives, without blocking the caller.
 ///
 /// The callback receives `RecvError` if the backend has ended without a response.
-pub(crate) fn on_response<T, F>(store: &Store, receiver: AsyncReceiver<Result<T>>, callback: F)
+pub(crate) fn on_response<T, F>(store: &Store, receiver: Receiver<Result<T>>, callback: F)
 where
     T: Send + 'static,
     F: FnOnce(Result<Result<T>, RecvError>) + Send + 'static,
@@ -49,7 +49,7 @@ struct ResponseCallback<T, F> {
 }
 
 struct PendingCallback<T, F> {
-    receiver: AsyncReceiver<Result<T>>,
+    receiver: Receiver<Result<T>>,
     callback: F,
 }
 

@@ -63,7 +63,7 @@ pub(super) fn enforce_timeout<T: 'static>(
     // Do not run the event loop for the timer alone, because the first step usually runs it.
     let (submission, receiver) = Submission::new(Request::Timer, limit.timeout);
     store.backend().submit(submission, SubmitMode::Batched)?;
-    let timer = PendingResponse::new(receiver.into_future());
+    let timer = PendingResponse::new(receiver);
     let state = TimedState {
         running: Some(RunningSteps { steps, timer }),
         has_fired: false,

@@ -33,7 +33,7 @@ use super::steps::{Steps, StepsLeft};
 use super::{CallContext, FromResponse, MAX_RESPONSE_DELAY, polled_after_completion};
 use crate::api::Store;
 use crate::api::kv::encode_command;
-use crate::base::sync::oneshot::{AsyncReceiver, Receiver, RecvError};
+use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Request, Response, Submission, SubmitMode};
@@ -89,9 +89,9 @@ pub(crate) struct MethodCall<M: Method> {
 enum MethodCallState<R> {
     New,
     /// Submitted, but this call has not yet run the event loop.
-    Batching(AsyncReceiver<Result<Response>>),
+    Batching(Receiver<Result<Response>>),
     /// Submitted, and only waiting for the response. This call need not run the event loop.
-    Waiting(AsyncReceiver<Result<Response>>),
+    Waiting(Receiver<Result<Response>>),
     /// The remaining steps that produce the response for the caller.
     Stepping(StepsLeft<R>),
     Ended,
@@ -156,7 +156,7 @@ impl<M: Method> MethodCall<M> {
             match self.start_blocking()? {
                 Submitted::Ready(steps) => return steps.wait(&self.store),
                 Submitted::Pending(receiver) => {
-                    self.state = MethodCallState::Waiting(receiver.into_future());
+                    self.state = MethodCallState::Waiting(receiver);
                 }
             }
         }
@@ -166,7 +166,7 @@ impl<M: Method> MethodCall<M> {
     /// Takes the receiver of the response, if the request is pending.
     ///
     /// This is for code that handles the response after the caller has dropped the call.
-    pub(crate) fn take_receiver(&mut self) -> Option<AsyncReceiver<Result<Response>>> {
+    pub(crate) fn take_receiver(&mut self) -> Option<Receiver<Result<Response>>> {
         match std::mem::replace(&mut self.state, MethodCallState::Ended) {
             MethodCallState::Batching(receiver) => {
                 self.store.backend().process_submitted();
@@ -186,11 +186,11 @@ impl<M: Method> MethodCall<M> {
             };
             match self.start(mode) {
                 Ok(Submitted::Pending(receiver)) if mode == SubmitMode::Batched => {
-                    self.state = MethodCallState::Batching(receiver.into_future());
+                    self.state = MethodCallState::Batching(receiver);
                     context.waker().wake_by_ref();
                 }
                 Ok(Submitted::Pending(receiver)) => {
-                    self.state = MethodCallState::Waiting(receiver.into_future());
+                    self.state = MethodCallState::Waiting(receiver);
                 }
                 Ok(Submitted::Ready(steps)) => return self.poll_steps(steps, context),
                 Err(error) => return Poll::Ready(Err(error)),

@@ -8,12 +8,12 @@
 //! thread holds one of them, it uses none of the primitives below, so it cannot block on another
 //! thread of the node.
 
+pub(crate) mod oneshot;
 #[cfg(test)]
 pub(crate) mod wake_signal;
 
 pub(crate) use crossbeam_channel as channel;
 pub(crate) use crossbeam_utils::sync::{Parker, Unparker};
-pub(crate) use oneshot;
 pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard};
 pub(crate) use std::sync::OnceLock;
 pub(crate) use std::sync::atomic;

@@ -301,8 +301,8 @@ fn timers_do_not_block_requests() {
     }
     let rejected = |receiver: &mut oneshot::Receiver<Result<Response>>| {
         receiver
-            .try_recv()
-            .is_ok_and(|response| response.unwrap_err().kind() == ErrorKind::Overloaded)
+            .recv_timeout(Duration::ZERO)
+            .is_some_and(|response| response.unwrap_err().kind() == ErrorKind::Overloaded)
     };
     let rejected = receivers.iter_mut().map(rejected).filter(|rejected| *rejected).count();
     assert_eq!(rejected, 10, "timers have the same limit as requests");
@@ -340,7 +340,7 @@ fn garbage_collection_keeps_pace_with_writes() {
             for key in 0..5 {
                 let payload = put_command(key).encode();
                 // The test does not wait for the response.
-                let _ = member.submit(Request::Write(payload));
+                drop(member.submit(Request::Write(payload)));
             }
             member.run_until_idle();
             // In every fourth round, a tick passes. The leader then compacts the history.

@@ -11,7 +11,7 @@ use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
 use crate::node::shared::NodeShared;
 use crate::requests::{Response, SubmitMode};
 use crate::sync::monitor::Monitor;
-use crate::sync::oneshot::AsyncReceiver;
+use crate::sync::oneshot::Receiver;
 use crate::sync::time;
 use crate::{ErrorKind, Result};
 
@@ -50,7 +50,7 @@ struct RequestChain {
     /// The number of submitted requests.
     requests: Monitor<usize>,
     /// The receivers of pending requests, which must stay alive until the node responds.
-    receivers: Monitor<Vec<AsyncReceiver<Result<Response>>>>,
+    receivers: Monitor<Vec<Receiver<Result<Response>>>>,
 }
 
 /// The length of the chain, which exceeds the limit of event loop iterations on a caller's thread.
@@ -66,9 +66,8 @@ impl RequestChain {
             {
                 return;
             }
-            let response =
+            let mut response =
                 submit_read(&self.shared, SubmitMode::Batched).expect("the node is open");
-            let mut response = response.into_future();
             if Pin::new(&mut response).poll(&mut Context::from_waker(&waker)).is_pending() {
                 // Keep the receiver alive, so that the node can respond.
                 return self.receivers.change(|receivers| receivers.push(response));

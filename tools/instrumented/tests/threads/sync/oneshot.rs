@@ -1,7 +1,6 @@
 //! A channel for the response to one request, and statistics of all responses in a run.
 
 use std::cell::Cell;
-use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -51,19 +50,10 @@ pub(crate) struct Sender<T>(Option<Arc<Monitor<Slot<T>>>>);
 #[derive(Debug)]
 pub(crate) struct Receiver<T>(Arc<Monitor<Slot<T>>>);
 
-#[derive(Debug)]
-pub(crate) struct AsyncReceiver<T>(Receiver<T>);
-
 pub(crate) struct SendError<T>(T);
 
 #[derive(Debug)]
 pub(crate) struct RecvError;
-
-#[derive(Debug)]
-pub(crate) enum RecvTimeoutError {
-    Timeout,
-    Disconnected,
-}
 
 pub(crate) fn channel<T>() -> (Sender<T>, Receiver<T>) {
     COUNT.with(|count| {
@@ -143,12 +133,8 @@ impl<T> Receiver<T> {
 }
 
 impl<T: Send + 'static> Receiver<T> {
-    pub(crate) fn recv_timeout(&self, span: Duration) -> Result<T, RecvTimeoutError> {
-        match self.0.wait_until(time::after(span), Slot::take) {
-            Some(Ok(message)) => Ok(message),
-            Some(Err(RecvError)) => Err(RecvTimeoutError::Disconnected),
-            None => Err(RecvTimeoutError::Timeout),
-        }
+    pub(crate) fn recv_timeout(&self, span: Duration) -> Option<T> {
+        self.0.wait_until(time::after(span), Slot::take)?.ok()
     }
 }
 
@@ -162,20 +148,11 @@ impl<T> Drop for Receiver<T> {
     }
 }
 
-impl<T> IntoFuture for Receiver<T> {
-    type Output = Result<T, RecvError>;
-    type IntoFuture = AsyncReceiver<T>;
-
-    fn into_future(self) -> AsyncReceiver<T> {
-        AsyncReceiver(self)
-    }
-}
-
-impl<T> Future for AsyncReceiver<T> {
+impl<T> Future for Receiver<T> {
     type Output = Result<T, RecvError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let taken = self.0.0.change(|slot| {
+        let taken = self.0.change(|slot| {
             let taken = slot.take();
             let waker = taken.is_none().then(|| context.waker().clone());
             let old = std::mem::replace(&mut slot.waker, waker);

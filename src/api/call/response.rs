@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::base::members::MemberList;
+use crate::base::sync::Mutex;
 use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::base::vec_map::VecMap;
 use crate::error::{Error, Result};
@@ -63,19 +64,21 @@ pub(crate) fn unexpected_response() -> Error {
 }
 
 /// The response to a submitted request: see [`Store::start`](crate::Store::start).
-pub(crate) struct PendingResponse(Receiver<Result<Response>>);
+///
+/// The mutex exists only to make the future `Sync`. It is never contended.
+pub(crate) struct PendingResponse(Mutex<Receiver<Result<Response>>>);
 
 impl PendingResponse {
     pub(in crate::api) fn new(receiver: Receiver<Result<Response>>) -> Self {
-        Self(receiver)
+        Self(Mutex::new(receiver))
     }
 }
 
 impl Future for PendingResponse {
     type Output = Result<Response>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<Response>> {
-        let result = Pin::new(&mut self.0).poll(context);
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<Response>> {
+        let result = Pin::new(&mut *self.0.lock()).poll(context);
         result.map(|result| result.unwrap_or_else(|RecvError| Err(Error::closed())))
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! `docs/decisions/0107-the-channel-for-a-response-uses-a-mutex.md` says why no crate is used.
 
+use std::cell::Cell;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -15,7 +17,7 @@ mod tests;
 pub fn channel<T>() -> (Sender<T>, Receiver<T>) {
     let state = Mutex::new(ChannelState { message: None, waker: None, is_closed: false });
     let channel = Arc::new(Channel { state, closed: Condvar::new() });
-    (Sender(Arc::clone(&channel)), Receiver(channel))
+    (Sender(Arc::clone(&channel)), Receiver(channel, PhantomData))
 }
 
 #[derive(Debug)]
@@ -72,8 +74,9 @@ impl<T> Drop for Sender<T> {
     }
 }
 
+/// It is not `Sync`, so that the public futures that hold it do not promise to be.
 #[derive(Debug)]
-pub struct Receiver<T>(Arc<Channel<T>>);
+pub struct Receiver<T>(Arc<Channel<T>>, PhantomData<Cell<()>>);
 
 impl<T> Receiver<T> {
     pub fn has_message(&self) -> bool {

@@ -1,45 +1,30 @@
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Wake;
-
 use super::*;
-
-#[derive(Default)]
-struct WakeCount(AtomicUsize);
-
-impl Wake for WakeCount {
-    fn wake(self: Arc<Self>) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-}
-
-fn poll<T>(receiver: &mut Receiver<T>, wakes: &Arc<WakeCount>) -> Poll<Result<T, RecvError>> {
-    Pin::new(receiver).poll(&mut Context::from_waker(&Waker::from(Arc::clone(wakes))))
-}
+use crate::base::sync::wake_signal::WakeSignal;
 
 #[test]
 fn the_end_of_the_sender_wakes_only_the_last_waker() {
     for message in [Some(7), None] {
         let (sender, mut receiver) = channel();
-        let wakes = [Arc::default(), Arc::default()];
-        assert!(wakes.iter().all(|wakes| poll(&mut receiver, wakes).is_pending()));
+        let signals = [WakeSignal::new(), WakeSignal::new()];
+        assert!(signals.iter().all(|signal| signal.poll(&mut receiver).is_none()));
         match message {
             Some(message) => sender.send(message).unwrap(),
             None => drop(sender),
         }
-        assert_eq!(wakes.each_ref().map(|wakes| wakes.0.load(Ordering::SeqCst)), [0, 1]);
+        assert_eq!(signals.each_ref().map(|signal| signal.take_count()), [0, 1]);
         assert_eq!(receiver.is_closed(), message.is_none());
-        assert_eq!(poll(&mut receiver, &wakes[1]), Poll::Ready(message.ok_or(RecvError)));
+        assert_eq!(signals[1].poll(&mut receiver), Some(message.ok_or(RecvError)));
     }
 }
 
 #[test]
 fn a_dropped_receiver_frees_its_waker_and_refuses_the_message() {
     let (sender, mut receiver) = channel();
-    let wakes = Arc::default();
-    assert!(poll(&mut receiver, &wakes).is_pending());
+    let signal = WakeSignal::new();
+    assert!(signal.poll(&mut receiver).is_none());
     assert!(!sender.is_closed());
     drop(receiver);
-    assert_eq!(Arc::strong_count(&wakes), 1);
+    assert_eq!(Arc::strong_count(&signal), 1);
     assert!(sender.is_closed());
     assert_eq!(sender.send(7), Err(7));
 }

@@ -14,6 +14,7 @@ use super::{Condvar, Mutex};
 #[cfg(test)]
 mod tests;
 
+/// Returns the two sides of a new channel.
 pub fn channel<T>() -> (Sender<T>, Receiver<T>) {
     let state = Mutex::new(ChannelState { message: None, waker: None, is_closed: false });
     let channel = Arc::new(Channel { state, closed: Condvar::new() });
@@ -26,7 +27,9 @@ struct Channel<T> {
     closed: Condvar,
 }
 
-/// No waker is woken or dropped under the lock, because a waker may poll the receiver.
+/// The state that both sides share.
+///
+/// Unlock before waking or dropping the waker, because the waker may poll or drop the receiver.
 #[derive(Debug)]
 struct ChannelState<T> {
     message: Option<T>,
@@ -39,6 +42,7 @@ struct ChannelState<T> {
 #[derive(Debug, PartialEq, Eq)]
 pub struct RecvError;
 
+/// Sends the message. Dropping the sender wakes the receiver.
 #[derive(Debug)]
 pub struct Sender<T>(Arc<Channel<T>>);
 
@@ -74,7 +78,10 @@ impl<T> Drop for Sender<T> {
     }
 }
 
-/// It is not `Sync`, so that the public futures that hold it do not promise to be.
+/// Receives the message, by blocking or as a future.
+///
+/// The marker removes `Sync`. Otherwise the public futures that hold a receiver would become
+/// `Sync`, and the API would have to keep that promise.
 #[derive(Debug)]
 pub struct Receiver<T>(Arc<Channel<T>>, PhantomData<Cell<()>>);
 

@@ -12,10 +12,11 @@ use crate::base::ids::Revision;
 use crate::coordination::acquire::Acquire;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::name::ObjectName;
+use crate::coordination::role::run_unless;
 use crate::coordination::session_source::{SessionKind, SessionSource, repeat_after_timeout};
 use crate::coordination::wait_queue::{
-    EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueChanged, WaitQueueEntry, entry_suffix,
-    is_entry_of_any_wait_queue, key_range,
+    EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueEntry, entry_suffix,
+    is_entry_of_any_wait_queue,
 };
 use crate::error::{Error, ErrorKind, Result};
 
@@ -163,8 +164,11 @@ impl DoubleBarrierKeys {
                 return Ok(BarrierGuard { guard, keys: self, opened_at: kv.create_revision() });
             }
             let Some(others) = others else {
-                let opened = self.queue.store.watch(self.ready_key.clone()).no_deletes();
-                WaitQueueChanged::new(guard.entry(), revision)?.or_event(opened, |_| true)?.await?;
+                let entry_changed = guard.entry().changed_after(revision)?;
+                let ready_key = self.queue.store.watch(self.ready_key.clone()).no_deletes();
+                let opened = wait_for_event(ready_key, revision, |_| true);
+                let (Ok(result) | Err(result)) = run_unless(entry_changed, opened).await;
+                result?;
                 continue;
             };
             // `open` returns `None` if a participant has left. Then check again: the next read sees
@@ -278,7 +282,7 @@ impl DoubleBarrierKeys {
             let (revision, first) = self.queue.first(ReadMode::Waiting).await?;
             let Some(other) = first.filter(|kv| kv.create_revision() <= opened_at) else { break };
             is_last = false;
-            let other = self.queue.store.watch(key_range(&other));
+            let other = self.queue.store.watch(other.key());
             wait_for_event(other, revision, |event| !is_entry_of_any_wait_queue(event.kv()))
                 .await?;
         }

@@ -39,7 +39,6 @@
 //!   holder does not notice a loss if another client overwrites its key without the lease, and
 //!   attaches the key to the lease again before the holder checks.
 
-mod changes;
 mod contenders;
 mod enter;
 mod entry;
@@ -54,7 +53,6 @@ mod tests;
 
 use bytes::Bytes;
 
-pub(super) use self::changes::WaitQueueChanged;
 pub(super) use self::contenders::ContenderQuery;
 pub use self::contenders::{Contender, Contenders};
 pub(super) use self::enter::{EnterOptions, may_have_lost_reads};
@@ -63,7 +61,7 @@ pub use self::leased::LeasedKey;
 pub(super) use self::leased::{set_barrier_key, wait_with_lease};
 pub(super) use self::rule::LockRule;
 use self::view::WaitQueueReader;
-pub(super) use self::view::{ReadMode, Selection, key_range};
+pub(super) use self::view::{ReadMode, Selection};
 use crate::api::{KeyRange, KeyValue, Store, is_entry_name};
 pub(super) use crate::api::{Sharing, entry_suffix};
 use crate::base::ids::Revision;

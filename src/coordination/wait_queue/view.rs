@@ -156,8 +156,3 @@ fn check_key_count(directory: &[u8], count: u64) -> Result<()> {
     );
     Err(Error::new(ErrorKind::TooLarge, text))
 }
-
-/// Returns the range that contains only the key of `kv`.
-pub(in crate::coordination) fn key_range(kv: &KeyValue) -> KeyRange {
-    KeyRange::key(Bytes::copy_from_slice(kv.key()))
-}

@@ -73,12 +73,7 @@ impl Attributes {
 
     /// Writes an attribute. The revision of the store does not change.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Call<()> {
-        let key = key.into_bytes();
-        let value = value.into_bytes();
-        Call::new(&self.store, async move |context| {
-            set(&context, vec![(key, Some(value))]).await?;
-            Ok(())
-        })
+        self.write([(key, Some(value))])
     }
 
     /// Deletes an attribute, and returns whether it existed.

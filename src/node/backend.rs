@@ -28,9 +28,7 @@ const POLL_AFTER_SYNC: Duration = Duration::from_micros(60);
 impl Backend for NodeShared {
     fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
         let received_at = self.clock.now();
-        if self.has_ended() {
-            return Err(self.shutdown_error());
-        }
+        self.check_open()?;
         if let Err(error) = self.mailbox.push_request(submission, received_at) {
             return Err(if error.kind() == ErrorKind::Closed {
                 self.shutdown_error()

@@ -68,18 +68,15 @@ impl NodeShared {
         // The request has its own deadline, but a blocking transport can delay even the timeout
         // response. So limit the wait here as well.
         let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
-        let result = match self.submit(submission, SubmitMode::Async) {
-            Ok(()) => receiver
-                .recv_timeout(timeout.saturating_add(self.slow_disk_timeout))
-                .unwrap_or_else(|| Err(late().with_unknown_outcome())),
-            Err(error) => Err(error),
-        };
+        let result = self.submit(submission, SubmitMode::Async).and_then(|()| {
+            let response = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
+            response.unwrap_or_else(|| Err(late().with_unknown_outcome()))
+        });
         match result.and_then(FromResponse::from_response).and_then(changed_member) {
             // This error means success: a member learns that it was removed only from a reply that
             // also halts it.
             Err(error) if error.is_removed() => Ok(()),
-            Err(error) => Err(error),
-            Ok(_) => Ok(()),
+            result => result.map(drop),
         }
     }
 

@@ -10,6 +10,7 @@ use crate::cluster::envelope::{Envelope, EnvelopeAddress};
 use crate::cluster::io::{Input, ReplicaInput};
 use crate::cluster::members::{Contact, MemberInput, SearchInput, SearchMessage};
 use crate::error::Result;
+use crate::requests::Backend;
 use crate::transport::EnvelopeReceiver;
 
 /// When the transport reports a rejection, the node truncates the reason to this many characters.
@@ -32,9 +33,7 @@ impl NodeShared {
 
 impl EnvelopeReceiver for NodeShared {
     fn deliver(&self, from: NodeId, bytes: Bytes) -> Result<()> {
-        if self.has_ended() {
-            return Err(self.shutdown_error());
-        }
+        self.check_open()?;
         let own = EnvelopeAddress {
             // A placeholder: the format is checked later, in the event loop.
             format: Format::FIRST,
@@ -66,9 +65,7 @@ impl EnvelopeReceiver for NodeShared {
     }
 
     fn deliver_from(&self, name: &str, address: &str, message: Bytes) -> Result<()> {
-        if self.has_ended() {
-            return Err(self.shutdown_error());
-        }
+        self.check_open()?;
         let from = Contact { name: name.to_owned(), address: address.to_owned() };
         let message = self.count_if_rejected(SearchMessage::open(&from, &message))?;
         self.push_search_input(SearchInput::Message(from, Box::new(message)));

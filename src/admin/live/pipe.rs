@@ -36,6 +36,7 @@ pub(super) enum PipeSide {
     Node(Duration),
 }
 
+#[derive(Default)]
 struct PipeState {
     stream: LinkStream,
     /// Wakes the task of the transport.
@@ -77,14 +78,7 @@ pub(super) struct PipeLink {
 type StartWork = Box<dyn FnOnce() -> Option<BlockingCall<()>> + Send>;
 
 pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -> (Pipe, PipeLink) {
-    let state = PipeState {
-        stream,
-        waker: None,
-        received_at: None,
-        must_ping: false,
-        is_finished: false,
-        failure: None,
-    };
+    let state = PipeState { stream, ..PipeState::default() };
     let state = Arc::new(Mutex::new(state));
     let clock = MonotonicClock::start();
     let (signal, changed) = channel::bounded(1);

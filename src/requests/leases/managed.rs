@@ -443,20 +443,12 @@ impl ManagedLease {
     ///
     /// The first caller to notice that the deadline has passed ends the lease for all callers.
     pub fn has_ended(&self, now: Instant) -> bool {
-        let mut seen = self.deadline.load(Ordering::SeqCst);
-        while seen & ENDED == 0 {
-            if now.nanos() < seen {
-                return false;
-            }
-            let ended = seen | ENDED;
-            let swapped =
-                self.deadline.compare_exchange(seen, ended, Ordering::SeqCst, Ordering::SeqCst);
-            match swapped {
-                Ok(_) => return true,
-                Err(other) => seen = other,
-            }
+        let is_due = |old: u64| old & ENDED == 0 && old <= now.nanos();
+        let expire = |old| is_due(old).then_some(old | ENDED);
+        match self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, expire) {
+            Ok(_) => true,
+            Err(current) => current & ENDED != 0,
         }
-        true
     }
 
     /// Ends the lease now. The caller must call [`announce_end`](Self::announce_end) afterwards.

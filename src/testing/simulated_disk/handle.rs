@@ -51,12 +51,10 @@ impl VfsFile for OpenFile {
             if is_planned || is_bad || state.faults.is_unreadable {
                 FaultEffect::Fails.result()?;
             }
-            let bytes = state.files.get(self.slot).map_or(&[][..], |file| file.contents.bytes());
+            let bytes = state.file(self.slot)?.contents.bytes();
             let from = bytes.get(to_usize(offset)..).unwrap_or_default();
             let len = from.len().min(buf.len());
-            if let (Some(from), Some(to)) = (from.get(..len), buf.get_mut(..len)) {
-                to.copy_from_slice(from);
-            }
+            buf[..len].copy_from_slice(&from[..len]);
             Ok(len)
         })
     }

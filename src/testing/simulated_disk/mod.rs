@@ -461,9 +461,7 @@ impl Vfs for MemoryDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let state = self.state.lock();
-        if !state.names.has_dir(dir) {
-            return Err(names::not_found(dir));
-        }
+        state.names.check_dir(dir)?;
         Ok(state.names.list(dir))
     }
 
@@ -514,9 +512,7 @@ impl Vfs for MemoryDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        if !state.names.has_dir(dir) {
-            return Err(names::not_found(dir));
-        }
+        state.names.check_dir(dir)?;
         let text = |_: &_| format!("sync_dir {}", dir.display());
         state.run_operation(text, |state, effect| {
             effect.result()?;
@@ -529,9 +525,7 @@ impl Vfs for MemoryDisk {
     fn lock(&self, path: &Path) -> io::Result<VfsLock> {
         let mut state = self.state.lock();
         let dir = path.parent().unwrap_or(path);
-        if !state.names.has_dir(dir) {
-            return Err(names::not_found(dir));
-        }
+        state.names.check_dir(dir)?;
         let is_acquired = state.locks.insert(path.to_path_buf());
         if !is_acquired {
             return Err(ErrorKind::WouldBlock.into());

@@ -107,7 +107,10 @@ impl Namespace {
         if self.current.contains_key(path) || self.has_dir(path) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        let dir = path.parent().unwrap_or(path);
+        self.check_dir(path.parent().unwrap_or(path))
+    }
+
+    pub(super) fn check_dir(&self, dir: &Path) -> io::Result<()> {
         if self.has_dir(dir) { Ok(()) } else { Err(not_found(dir)) }
     }
 
@@ -186,6 +189,6 @@ impl Namespace {
     }
 }
 
-pub(super) fn not_found(path: &Path) -> io::Error {
+fn not_found(path: &Path) -> io::Error {
     io::Error::new(ErrorKind::NotFound, format!("{} does not exist", path.display()))
 }

@@ -475,11 +475,6 @@ impl PendingWrites {
         Some((pending.owner, Response::Applied(command_response)))
     }
 
-    /// Returns the deadline of a write, if it is pending.
-    pub fn deadline(&mut self, sequence: u64) -> Option<Instant> {
-        self.slot(sequence)?.as_ref().map(|pending| pending.deadline)
-    }
-
     /// Completes the writes that an installed snapshot contains.
     ///
     /// `recorded_response` returns the response for a sequence number, if the snapshot has it.

@@ -136,13 +136,6 @@ impl InspectedFiles {
             Self::Backup(_, path) => path,
         }
     }
-
-    fn vfs(&self) -> &ReadOnlyVfs {
-        match self {
-            Self::Directory(dirs) => &dirs.vfs,
-            Self::Backup(vfs, _) => vfs,
-        }
-    }
 }
 
 impl fmt::Debug for Inspector {

@@ -206,7 +206,7 @@ impl Inspector {
     }
 
     fn load_directory(&self, dirs: &StoppedDirs) -> Result<LoadedState> {
-        let vfs = self.files.vfs();
+        let vfs = &*dirs.vfs;
         let sizes = dirs.sizes()?;
         let mut corruption = Vec::new();
         let runs =

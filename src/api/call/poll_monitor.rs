@@ -42,20 +42,12 @@ impl PollMonitor {
         context: &Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> T,
     ) -> T {
-        let waker = self.begin_poll(context.waker());
-        let polled = poll(&mut Context::from_waker(&waker));
-        self.end_poll();
-        polled
-    }
-
-    fn begin_poll(self: &Arc<Self>, task: &Waker) -> Waker {
-        self.set_task(task);
+        self.set_task(context.waker());
         self.record.on_poll_began();
-        Waker::from(Arc::clone(self))
-    }
-
-    fn end_poll(&self) {
+        let waker = Waker::from(Arc::clone(self));
+        let polled = poll(&mut Context::from_waker(&waker));
         self.record.on_poll_ended(|| self.now());
+        polled
     }
 
     /// Removes the record of a loop that has ended, and drops the waker of its task.

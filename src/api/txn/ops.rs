@@ -87,12 +87,6 @@ impl PutOp {
     }
 }
 
-impl OpKind {
-    fn failed(error: Error) -> Self {
-        Self::Failed(error)
-    }
-}
-
 impl Op {
     /// Writes `value` under `key`, like [`Store::put`].
     pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Self {
@@ -154,7 +148,7 @@ impl Op {
         } else {
             Err(Error::invalid("an operation was polled before it became part of a transaction"))
         };
-        Self { kind: kind.unwrap_or_else(OpKind::failed), store: Some(request.store().clone()) }
+        Self { kind: kind.unwrap_or_else(OpKind::Failed), store: Some(request.store().clone()) }
     }
 
     /// Reads the state at `revision`, like [`Get::at`](crate::kv::Get::at). Applies only to a get
@@ -174,7 +168,7 @@ impl Op {
     fn refuse_option(mut self, option: &str, kinds: &str) -> Self {
         if !matches!(self.kind, OpKind::Failed(_)) {
             let text = format!("the option {option} is only for {kinds}: remove the option");
-            self.kind = OpKind::failed(Error::invalid(text));
+            self.kind = OpKind::Failed(Error::invalid(text));
         }
         self
     }

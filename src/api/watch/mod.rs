@@ -99,12 +99,6 @@ impl Watch {
         Self { store: store.clone(), spec, id: None }
     }
 
-    /// Creates a watch with the same range and options as `cursor`, starting at the current
-    /// revision.
-    fn from_cursor(store: &Store, cursor: &dyn EventCursor) -> Self {
-        Self::from_spec(store, cursor.spec())
-    }
-
     /// Sets the first revision whose changes are delivered.
     ///
     /// With a past revision, the watcher delivers the history since then. With a future revision,

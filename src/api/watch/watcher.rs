@@ -151,7 +151,7 @@ impl Watcher {
 
     /// Returns the range and the options of this watcher, for a new watcher.
     pub(super) fn to_watch(&self) -> Watch {
-        Watch::from_cursor(&self.store, &*self.cursor)
+        Watch::from_spec(&self.store, self.cursor.spec())
     }
 
     /// Waits for an event that satisfies `is_relevant`.
@@ -208,7 +208,7 @@ pub(super) fn convert_output(
         CursorOutput::Yield => PullResult::Yield,
         CursorOutput::Compacted(revision) => {
             let needed = cursor.next_revision();
-            let watch = Box::new(Watch::from_cursor(&store.with_scope(scope.clone()), cursor));
+            let watch = Box::new(Watch::from_spec(&store.with_scope(scope.clone()), cursor.spec()));
             PullResult::End(WatchEnd::Compacted(WatchCompacted { needed, revision, watch }))
         }
         CursorOutput::NoLeader => PullResult::End(WatchEnd::NoLeader),

@@ -140,7 +140,7 @@ impl ClientWrites {
     }
 
     pub(super) fn on_new_link(&mut self, now: Instant) {
-        self.leases.renew_tied(now);
+        self.leases.managed.renew_tied(now);
         self.pending.rewind();
         if self.origin == OriginState::Requested {
             self.origin = OriginState::Missing(Instant::default());

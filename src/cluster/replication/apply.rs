@@ -233,7 +233,7 @@ impl<'a> ApplyHandler<'a> {
     /// Removes and returns this node's pending write, if the applied entry has completed one.
     fn take_own_write(&mut self, applied: AppliedEntry) -> Option<CompletedWrite> {
         let origin = applied.origin.filter(|origin| self.cx.identity.has_made(origin))?;
-        let deadline = self.writes.deadline(origin.sequence)?;
+        let deadline = self.writes.get(origin.sequence)?.deadline;
         let (owner, mut response) =
             self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?;
         // If the response is too large for a client, fail it right away. Otherwise the member would

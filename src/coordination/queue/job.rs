@@ -224,7 +224,7 @@ impl<T: ?Sized> Job<T> {
     /// [`Lost`](ErrorKind::Lost) if the claim has ended, and the errors of
     /// [`Put`](crate::kv::Put).
     pub fn fail(&self, reason: impl fmt::Display) -> Call<()> {
-        self.end(self.claim.failure(&reason.to_string(), false))
+        self.claim.end(self.claim.failure(&reason.to_string(), false))
     }
 
     /// Makes the job a dead letter immediately, because no further attempt can succeed.
@@ -233,7 +233,7 @@ impl<T: ?Sized> Job<T> {
     ///
     /// The errors of [`fail`](Self::fail).
     pub fn reject(&self, reason: impl fmt::Display) -> Call<()> {
-        self.end(self.claim.failure(&reason.to_string(), true))
+        self.claim.end(self.claim.failure(&reason.to_string(), true))
     }
 
     /// Makes the job ready again at its old position, without an attempt.
@@ -255,7 +255,7 @@ impl<T: ?Sized> Job<T> {
     ///
     /// The errors of [`fail`](Self::fail).
     pub fn postpone(&self, delay: Duration) -> Call<()> {
-        self.end(JobChange::Release { claim: self.claim.to_ref(), delay: millis(delay) })
+        self.claim.end(JobChange::Release { claim: self.claim.to_ref(), delay: millis(delay) })
     }
 
     /// Lets the time limit of the claim end `limit` from now, whether or not it had one.
@@ -273,10 +273,6 @@ impl<T: ?Sized> Job<T> {
             change_jobs(&context, claim.queue.clone(), change).await?;
             Ok(())
         })
-    }
-
-    fn end(&self, change: JobChange) -> Call<()> {
-        HeldClaim::end(&self.claim, change)
     }
 }
 

@@ -243,13 +243,6 @@ impl LeaseAgent {
         !self.deletions.is_empty() || (self.has_expiring_lease && self.caller_state.is_deleting())
     }
 
-    /// Renews the tied leases now, to find out whether they still exist.
-    ///
-    /// The cluster ends a tied lease early if it concludes that the holder's process has crashed.
-    pub fn renew_tied(&mut self, now: Instant) {
-        self.managed.renew_tied(now);
-    }
-
     // ---- regular work
 
     /// Handles the managed leases that are due, and submits the waiting renewals and deletions.

@@ -229,6 +229,9 @@ impl ManagedLeases {
 
     /// Schedules an immediate renewal of each lease that is tied to this process, unless a renewal
     /// is already in flight.
+    ///
+    /// The renewal finds out whether the lease still exists. The cluster ends a tied lease early if
+    /// it concludes that the holder's process has crashed.
     pub fn renew_tied(&mut self, now: Instant) {
         // While a renewal is in flight, the timer of its lease is set to the deadline.
         let waiting = self.leases.iter().filter(|(_, ScheduledLease { lease, due, .. })| {

@@ -7,14 +7,19 @@ use std::time::Duration;
 
 use shuttle::sync as shuttle_sync;
 
+use super::monitor::Monitor;
 use super::thread;
 use super::time::{self, Sleeper};
 
 #[derive(Default)]
 pub(crate) struct Mutex<T>(shuttle_sync::Mutex<T>);
 
-/// The guard of a [`Mutex`]. The inner guard is `None` only during [`Condvar::wait`].
-pub(crate) struct MutexGuard<'a, T>(Option<shuttle_sync::MutexGuard<'a, T>>);
+/// The guard of a [`Mutex`].
+pub(crate) struct MutexGuard<'a, T> {
+    mutex: &'a Mutex<T>,
+    /// `None` only during a wait for a [`Condvar`].
+    held: Option<shuttle_sync::MutexGuard<'a, T>>,
+}
 
 impl<T> Mutex<T> {
     pub(crate) fn new(value: T) -> Self {
@@ -22,15 +27,17 @@ impl<T> Mutex<T> {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        MutexGuard(Some(self.0.lock().unwrap_or_else(PoisonError::into_inner)))
+        let held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        MutexGuard { mutex: self, held: Some(held) }
     }
 
     pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
-        match self.0.try_lock() {
-            Ok(guard) => Some(MutexGuard(Some(guard))),
-            Err(TryLockError::Poisoned(error)) => Some(MutexGuard(Some(error.into_inner()))),
-            Err(TryLockError::WouldBlock) => None,
-        }
+        let held = match self.0.try_lock() {
+            Ok(held) => held,
+            Err(TryLockError::Poisoned(error)) => error.into_inner(),
+            Err(TryLockError::WouldBlock) => return None,
+        };
+        Some(MutexGuard { mutex: self, held: Some(held) })
     }
 
     /// Tries to lock the mutex, and returns `None` if `span` elapses first.
@@ -69,34 +76,65 @@ impl<T> Deref for MutexGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_deref().expect("the guard is empty only during Condvar::wait")
+        self.held.as_deref().expect("the guard is empty only during a wait")
     }
 }
 
 impl<T> DerefMut for MutexGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.0.as_deref_mut().expect("the guard is empty only during Condvar::wait")
+        self.held.as_deref_mut().expect("the guard is empty only during a wait")
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Condvar(shuttle_sync::Condvar);
+pub(crate) struct Condvar {
+    untimed: shuttle_sync::Condvar,
+    /// Counts the notifications for the waits with a timeout, which shuttle does not have.
+    notifications: Arc<Monitor<u64>>,
+}
 
 impl Condvar {
     pub(crate) fn new() -> Self {
-        Self(shuttle_sync::Condvar::new())
+        Self::default()
     }
 
     pub(crate) fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-        let held = guard.0.take().expect("the guard is empty only during Condvar::wait");
-        guard.0 = Some(self.0.wait(held).unwrap_or_else(PoisonError::into_inner));
+        let held = guard.held.take().expect("the guard is empty only during a wait");
+        guard.held = Some(self.untimed.wait(held).unwrap_or_else(PoisonError::into_inner));
+    }
+
+    pub(crate) fn wait_while<T>(
+        &self,
+        guard: &mut MutexGuard<'_, T>,
+        mut condition: impl FnMut(&mut T) -> bool,
+    ) {
+        while condition(guard) {
+            self.wait(guard);
+        }
+    }
+
+    pub(crate) fn wait_while_for<T>(
+        &self,
+        guard: &mut MutexGuard<'_, T>,
+        mut condition: impl FnMut(&mut T) -> bool,
+        span: Duration,
+    ) {
+        let until = time::after(span);
+        while condition(guard) && time::now() < until {
+            let seen = self.notifications.read(|count| *count);
+            guard.held = None;
+            self.notifications.wait_until(until, |count| (*count > seen).then_some(()));
+            *guard = guard.mutex.lock();
+        }
     }
 
     pub(crate) fn notify_one(&self) {
-        self.0.notify_one();
+        self.untimed.notify_one();
+        self.notifications.change(|count| *count += 1);
     }
 
     pub(crate) fn notify_all(&self) {
-        self.0.notify_all();
+        self.untimed.notify_all();
+        self.notifications.change(|count| *count += 1);
     }
 }

@@ -9,7 +9,7 @@
 //!   std::sync::OnceLock          once.rs
 //!   crossbeam_utils::sync        park.rs      a token
 //!   crossbeam_channel            channel.rs   a queue
-//!   oneshot                      oneshot.rs   a channel for one response, with statistics
+//!   oneshot                      oneshot.rs   the same channel, with statistics
 //!   std::thread                  thread.rs    shuttle's threads, and `park_timeout`
 //! ```
 //!

@@ -1,9 +1,9 @@
 //! Tests the library under shuttle, which controls how the threads interleave.
 //!
 //! ```text
-//!   src/**              a copy that `build.rs` makes, except for two modules:
-//!   src/base/sync/      replaced by sync/: the same names, implemented with shuttle
-//!   src/base/clock.rs   replaced by clock.rs, a simulated clock
+//!   src/**                 a copy that `build.rs` makes, except for two files:
+//!   src/base/sync/mod.rs   replaced by sync/: the same names, implemented with shuttle
+//!   src/base/clock.rs      replaced by clock.rs, a simulated clock
 //! ```
 //!
 //! The library therefore needs no feature and no `cfg` for these tests, and they run the released

@@ -89,7 +89,7 @@ impl<T> DerefMut for MutexGuard<'_, T> {
 #[derive(Debug, Default)]
 pub(crate) struct Condvar {
     untimed: shuttle_sync::Condvar,
-    /// Counts the notifications for the waits with a timeout, which shuttle does not have.
+    /// The number of notifications. Waits with a timeout use it, because shuttle has no timeouts.
     notifications: Arc<Monitor<u64>>,
 }
 

@@ -13,7 +13,7 @@
 //!   std::thread                  thread.rs    shuttle's threads, and `park_timeout`
 //! ```
 //!
-//! Everything that waits for another thread uses [`monitor::Monitor`]. Waits with a timeout also
+//! Most of the waits for another thread use [`monitor::Monitor`]. Waits with a timeout also
 //! use [`time`], and expire only when a scenario advances the clock. A timeout therefore cannot
 //! hide a lost wake-up. Instead, all threads block, and shuttle reports a deadlock.
 //!

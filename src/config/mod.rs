@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use crate::base::time::timeouts;
 use crate::base::vfs::{ContainedVfs, Vfs};
+use crate::error::Result;
 
 pub use self::memory::BufferBudget;
 pub use self::settings::Config;
@@ -148,6 +149,16 @@ impl Config {
     pub fn end_sessions_with_boot(mut self) -> Self {
         self.ends_sessions_with_boot = true;
         self
+    }
+
+    /// Checks all settings. Does not access the disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`Config`](crate::ErrorKind::Config) if a setting is invalid. The text contains
+    /// the first invalid setting, its value and the limit.
+    pub fn validate(&self) -> Result<()> {
+        self.check_settings()
     }
 
     /// Returns the name of the member.

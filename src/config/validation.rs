@@ -13,13 +13,7 @@ pub const MAX_REQUEST_BYTES: usize = 64 << 20;
 pub const MIN_MESSAGE_BYTES: usize = 64 << 10;
 
 impl Config {
-    /// Checks all settings. Does not access the disk.
-    ///
-    /// # Errors
-    ///
-    /// Fails with [`Config`](crate::ErrorKind::Config) if a setting is invalid. The text contains
-    /// the first invalid setting, its value and the limit.
-    pub fn validate(&self) -> Result<()> {
+    pub(super) fn check_settings(&self) -> Result<()> {
         self.check_names()?;
         self.check_paths()?;
         self.check_ranges()?;

@@ -375,8 +375,8 @@ impl Access {
         }
         self.check_op(op)?;
         let is_checked = |condition| txn.is_some_and(|txn| txn.conditions.contains(condition));
-        let names_lease = matches!(op, OpCommand::Put(put) if put.lease.get() != 0);
-        if !self.conditions.iter().all(is_checked) || (names_lease && !self.owns_all_leases()) {
+        let needs_lease_check = op.names_lease() && !self.owns_all_leases();
+        if !self.conditions.iter().all(is_checked) || needs_lease_check {
             return Err(Error::invalid(
                 "an operation has a restriction that its transaction cannot check: create both \
                  through the same restricted handle",

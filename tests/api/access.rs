@@ -399,7 +399,9 @@ fn an_operation_keeps_the_access_of_its_handle(via: Via) {
     let lease = store.grant(TIMEOUT).wait().unwrap().id;
     let conditional = store.restricted(writer.clone().only_while("version", None));
     let writer = store.restricted(writer);
-    for op in [conditional.put("k", ""), writer.put("k", "").lease(lease)] {
+    let reader = store.restricted(Access::none().read(KeyRange::all()).write(KeyRange::key("k")));
+    let leased = || reader.put("k", "").lease(lease);
+    for op in [conditional.put("k", ""), writer.put("k", "").lease(lease), leased().if_absent()] {
         assert_eq!(commit(op.into()).unwrap_err(), ErrorKind::Invalid);
     }
     assert_eq!(store.header().unwrap().revision, Revision::new(1));

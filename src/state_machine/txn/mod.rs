@@ -233,6 +233,22 @@ impl TxnCommand {
 }
 
 impl OpCommand {
+    /// Returns whether the operation attaches a key to a lease, at any depth.
+    pub fn names_lease(&self) -> bool {
+        let mut is_named = false;
+        self.for_each_lease(&mut |lease| is_named |= lease.get() != 0);
+        is_named
+    }
+
+    /// Visits the lease of each put, at any depth. 0 is no lease.
+    fn for_each_lease(&self, visit: &mut dyn FnMut(LeaseId)) {
+        match self {
+            Self::Put(put) => visit(put.lease),
+            Self::Txn(nested) => nested.for_each_lease(visit),
+            Self::Range(_) | Self::Delete(_) | Self::Job(_) => {}
+        }
+    }
+
     /// Returns whether the response to the operation can be rebuilt from the revision alone.
     pub(super) fn is_plain(&self) -> bool {
         match self {
@@ -266,11 +282,7 @@ impl TxnCommand {
     /// Visits the lease of each put in both branches, at any depth. 0 is no lease.
     pub(super) fn for_each_lease(&self, visit: &mut dyn FnMut(LeaseId)) {
         for op in self.success.iter().chain(&self.failure) {
-            match op {
-                OpCommand::Put(put) => visit(put.lease),
-                OpCommand::Txn(nested) => nested.for_each_lease(visit),
-                OpCommand::Range(_) | OpCommand::Delete(_) | OpCommand::Job(_) => {}
-            }
+            op.for_each_lease(visit);
         }
     }
 

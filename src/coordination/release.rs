@@ -61,7 +61,7 @@ impl<R> Release<R> {
     /// It fails with [`Lost`](crate::ErrorKind::Lost) if the lock is no longer held, and the
     /// operations then have no effect. Otherwise it has the errors of a [`Txn`](crate::txn::Txn).
     /// Add the operations before the request is polled: it fails as invalid otherwise.
-    pub fn then(mut self, ops: impl IntoOps) -> Release<TxnResponse> {
+    pub fn then<Shape>(mut self, ops: impl IntoOps<Shape>) -> Release<TxnResponse> {
         self.call.change_options(|request| ops.append_to(&mut request.ops));
         let call = self.call.remake(|ReleaseRequest { guard, ops }| {
             let store = guard.entry().store.clone();

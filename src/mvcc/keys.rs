@@ -213,9 +213,11 @@ impl_into_bytes! {
     String: text => text.into(),
     &String: text => Bytes::copy_from_slice(text.as_bytes()),
     &str: text => Bytes::copy_from_slice(text.as_bytes()),
+    &&str: text => Bytes::copy_from_slice(text.as_bytes()),
     Vec<u8>: bytes => bytes.into(),
     &Vec<u8>: bytes => Bytes::copy_from_slice(bytes),
     &[u8]: bytes => Bytes::copy_from_slice(bytes),
+    &&[u8]: bytes => Bytes::copy_from_slice(bytes),
 }
 
 impl<const N: usize> IntoBytes for &[u8; N] {

@@ -34,6 +34,7 @@ mod extreme_settings;
 mod failover;
 mod faults;
 mod fences;
+mod first_code;
 mod first_programs;
 mod forged_frames;
 mod full_disks;

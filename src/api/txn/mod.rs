@@ -113,14 +113,14 @@ impl TxnOp {
     }
 
     /// Adds operations to execute if all conditions hold: see [`Txn::then`].
-    pub fn then(mut self, ops: impl IntoOps) -> Self {
+    pub fn then<Shape>(mut self, ops: impl IntoOps<Shape>) -> Self {
         ops.append_to(&mut self.then);
         self
     }
 
     /// Adds operations to execute if a condition does not hold: see [`Txn::or_else`].
     #[doc(alias = "Else")]
-    pub fn or_else(mut self, ops: impl IntoOps) -> Self {
+    pub fn or_else<Shape>(mut self, ops: impl IntoOps<Shape>) -> Self {
         ops.append_to(&mut self.or_else);
         self
     }
@@ -157,16 +157,16 @@ impl Txn {
 
     /// Adds operations to execute if all conditions hold.
     ///
-    /// `ops` is an operation or a collection of operations: see [`IntoOps`]. Repeated calls add
-    /// operations: `.then(a).then(b)` is the same as `.then((a, b))`.
-    pub fn then(mut self, ops: impl IntoOps) -> Self {
+    /// `ops` is an operation, or a tuple, collection or iterator of operations: see [`IntoOps`].
+    /// Repeated calls add operations: `.then(a).then(b)` is the same as `.then((a, b))`.
+    pub fn then<Shape>(mut self, ops: impl IntoOps<Shape>) -> Self {
         ops.append_to(&mut self.call.op.then);
         self
     }
 
     /// Adds operations to execute if a condition does not hold. It takes `ops` in the same way as
     /// [`then`](Self::then).
-    pub fn or_else(mut self, ops: impl IntoOps) -> Self {
+    pub fn or_else<Shape>(mut self, ops: impl IntoOps<Shape>) -> Self {
         ops.append_to(&mut self.call.op.or_else);
         self
     }

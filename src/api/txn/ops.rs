@@ -277,8 +277,9 @@ impl From<TxnOp> for Op {
 
 /// One operation or several, for [`Txn::then`](crate::txn::Txn::then).
 ///
-/// One operation is anything that converts to an [`Op`]. Several are a tuple of up to eight
-/// elements, an array, a `Vec` or an `Option`, which can be nested. A tuple can mix types.
+/// One operation is anything that converts to an [`Op`]. Several are an iterator, a collection such
+/// as an array, a `Vec` or an `Option`, or a tuple of up to eight elements. These can be nested,
+/// and a tuple can mix types.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -286,58 +287,64 @@ impl From<TxnOp> for Op {
 /// use quorate::Op;
 ///
 /// let job = store.queue("jobs").enqueue("paint the door");
-/// let old: Option<String> = None;
-/// let done = store.txn().then((Op::put("door", "green"), job, old.map(Op::delete))).await?;
-/// assert_eq!(done.responses.len(), 2);
+/// let drafts = ["draft/1", "draft/2"];
+/// let ops = (Op::put("door", "green"), job, drafts.iter().map(Op::delete));
+/// assert_eq!(store.txn().then(ops).await?.responses.len(), 4);
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
+/// ```
+///
+/// `Shape` only tells these cases apart, and the compiler infers it. A function of your own can
+/// take `impl IntoIterator<Item = Op>`, or pass the shape on:
+///
+/// ```
+/// use quorate::txn::{IntoOps, Txn};
+/// use quorate::{Compare, Store};
+///
+/// fn if_open<Shape>(store: &Store, ops: impl IntoOps<Shape>) -> Txn {
+///     store.txn().when(Compare::exists("open")).then(ops)
+/// }
+/// ```
+///
+/// A `Result` is refused, with the message "type annotations needed". Handle its error first,
+/// because the transaction would otherwise commit without that operation:
+///
+/// ```compile_fail,E0283
+/// # fn example(store: quorate::Store, op: quorate::Result<quorate::Op>) {
+/// let txn = store.txn().then(op);
+/// # }
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an operation of a transaction",
-    note = "pass an `Op`, a request without `.await`, or a tuple, array, `Vec` or `Option` of them"
+    note = "pass an `Op`, a request without `.await`, or a tuple, collection or iterator of them"
 )]
-pub trait IntoOps {
+pub trait IntoOps<Shape> {
     /// Appends the operations to `ops`, in order.
     fn append_to(self, ops: &mut Vec<Op>);
 }
 
-impl<T: Into<Op>> IntoOps for T {
+impl<T: Into<Op>> IntoOps<Op> for T {
     fn append_to(self, ops: &mut Vec<Op>) {
         ops.push(self.into());
     }
 }
 
-impl<T: IntoOps> IntoOps for Option<T> {
+impl<I: IntoIterator<Item: IntoOps<Shape>>, Shape> IntoOps<Vec<Shape>> for I {
     fn append_to(self, ops: &mut Vec<Op>) {
-        if let Some(part) = self {
+        let parts = self.into_iter();
+        ops.reserve(parts.size_hint().0);
+        for part in parts {
             part.append_to(ops);
         }
     }
 }
 
-impl<T: IntoOps> IntoOps for Vec<T> {
-    fn append_to(self, ops: &mut Vec<Op>) {
-        ops.reserve(self.len());
-        for part in self {
-            part.append_to(ops);
-        }
-    }
-}
-
-impl<T: IntoOps, const N: usize> IntoOps for [T; N] {
-    fn append_to(self, ops: &mut Vec<Op>) {
-        for part in self {
-            part.append_to(ops);
-        }
-    }
-}
-
-impl IntoOps for () {
+impl IntoOps<()> for () {
     fn append_to(self, _: &mut Vec<Op>) {}
 }
 
 macro_rules! impl_into_ops_for_tuples {
-    ($(($($part:ident $at:tt),+))+) => {$(
-        impl<$($part: IntoOps),+> IntoOps for ($($part,)+) {
+    ($(($($part:ident $shape:ident $at:tt),+))+) => {$(
+        impl<$($part: IntoOps<$shape>, $shape),+> IntoOps<($($shape,)+)> for ($($part,)+) {
             fn append_to(self, ops: &mut Vec<Op>) {
                 $(self.$at.append_to(ops);)+
             }
@@ -346,12 +353,26 @@ macro_rules! impl_into_ops_for_tuples {
 }
 
 impl_into_ops_for_tuples! {
-    (A 0)
-    (A 0, B 1)
-    (A 0, B 1, C 2)
-    (A 0, B 1, C 2, D 3)
-    (A 0, B 1, C 2, D 3, E 4)
-    (A 0, B 1, C 2, D 3, E 4, F 5)
-    (A 0, B 1, C 2, D 3, E 4, F 5, G 6)
-    (A 0, B 1, C 2, D 3, E 4, F 5, G 6, H 7)
+    (A SA 0)
+    (A SA 0, B SB 1)
+    (A SA 0, B SB 1, C SC 2)
+    (A SA 0, B SB 1, C SC 2, D SD 3)
+    (A SA 0, B SB 1, C SC 2, D SD 3, E SE 4)
+    (A SA 0, B SB 1, C SC 2, D SD 3, E SE 4, F SF 5)
+    (A SA 0, B SB 1, C SC 2, D SD 3, E SE 4, F SF 5, G SG 6)
+    (A SA 0, B SB 1, C SC 2, D SD 3, E SE 4, F SF 5, G SG 6, H SH 7)
+}
+
+/// A shape that callers cannot name. Its name appears in the message of the compiler.
+#[derive(Debug)]
+pub enum HandleTheErrorFirst {}
+
+// A `Result` is a collection that is empty after an error. This second implementation makes its
+// shape ambiguous, so that a forgotten `?` does not compile.
+#[doc(hidden)]
+impl<T, E> IntoOps<HandleTheErrorFirst> for Result<T, E> {
+    fn append_to(self, ops: &mut Vec<Op>) {
+        let error = Error::invalid("a `Result` is not an operation: handle its error first");
+        ops.push(Op::new(OpKind::Failed(error)));
+    }
 }

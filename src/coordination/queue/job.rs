@@ -626,7 +626,7 @@ impl Ack {
     /// The id of this job stays in use for its [window](super::Enqueue::id_window), so an enqueue
     /// with that id is a duplicate unless the window is zero. To run the job again later,
     /// [`postpone`](Job::postpone) it instead.
-    pub fn then(mut self, ops: impl IntoOps) -> Self {
+    pub fn then<Shape>(mut self, ops: impl IntoOps<Shape>) -> Self {
         self.call.txn = self.call.txn.then(ops);
         self
     }

@@ -1,0 +1,60 @@
+//! The lines that a new user writes first. Most of what these tests check is that they compile.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use quorate::txn::{IntoOps, Txn};
+use quorate::{Compare, Op, Store};
+
+use super::via::{Via, test_both};
+
+test_both! {
+    async:
+    operations_come_from_any_iterator,
+}
+
+/// `TXN-20`
+async fn operations_come_from_any_iterator(via: Via) -> anyhow::Result<()> {
+    fn of_iterator(store: &Store, ops: impl IntoIterator<Item = Op>) -> Txn {
+        store.txn().then(ops)
+    }
+    fn of_requests(store: &Store, ops: impl Iterator<Item = impl Into<Op>>) -> Txn {
+        store.txn().then(ops)
+    }
+    fn of_any<Shape>(store: &Store, ops: impl IntoOps<Shape>) -> Txn {
+        store.txn().then(ops)
+    }
+
+    let (_cluster, store) = via.open_single();
+    let keys = ["a", "b"];
+    let owned = Vec::from(keys.map(String::from));
+    let set = BTreeSet::from(keys.map(str::as_bytes));
+    let puts = || keys.iter().map(|key| store.put(key, "v"));
+    let never = Compare::exists("never");
+    for txn in [
+        store.txn().then(keys.iter().map(Op::delete)),
+        store.txn().then(owned.iter().map(Op::delete)),
+        store.txn().then(set.iter().map(Op::get)),
+        store.txn().then(keys.map(Op::delete)),
+        store.txn().then(VecDeque::from(keys.map(Op::get))),
+        store.txn().then(puts()),
+        store.txn().then(puts().collect::<Vec<_>>()),
+        store.txn().then(puts().take(1).map(|put| (put, Some(Op::get("a"))))),
+        store.txn().then((Op::get("a"), puts().skip(1), None::<Op>, ())),
+        store.txn().when(never).or_else(keys.iter().map(Op::get)),
+        of_iterator(&store, keys.map(Op::get)),
+        of_requests(&store, puts()),
+        of_any(&store, (Op::get("a"), store.get("b"))),
+        of_any(&store, puts()),
+    ] {
+        assert_eq!(txn.await?.responses.len(), 2);
+    }
+
+    let nested = Op::txn().then(puts()).or_else(puts());
+    assert_eq!(store.txn().then(nested).await?.txn(0)?.responses.len(), 2);
+    let guard = store.lock("l").acquire().await?;
+    assert_eq!(guard.release().then(puts()).await?.responses.len(), 2);
+    store.queue("q").enqueue("job").await?;
+    let job = store.queue("q").claim().await?;
+    assert_eq!(job.ack().then(keys.iter().map(Op::delete)).await?.delete(1)?.deleted, 1);
+    Ok(())
+}

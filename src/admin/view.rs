@@ -350,5 +350,5 @@ pub(super) fn describe_owners(
 
 /// Returns whether a key holds or waits for a lock, a semaphore or a leadership.
 pub(super) fn is_contender(kv: &KeyValue) -> bool {
-    kv.lease().get() != 0 && is_entry_of_any_wait_queue(kv)
+    kv.lease().is_some() && is_entry_of_any_wait_queue(kv)
 }

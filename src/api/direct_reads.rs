@@ -270,9 +270,9 @@ pub(crate) async fn client_names(
     context: &CallContext,
     kvs: &[KeyValue],
 ) -> Result<BTreeMap<LeaseId, String>> {
-    let leased = Vec::from_iter(kvs.iter().filter(|kv| kv.lease().get() != 0));
+    let leased = Vec::from_iter(kvs.iter().filter(|kv| kv.lease().is_some()));
     if let Some(local) = context.store.backend().local() {
-        return Ok(local.clients_of(&Vec::from_iter(leased.iter().map(|kv| kv.lease()))));
+        return Ok(local.clients_of(&Vec::from_iter(leased.iter().filter_map(|kv| kv.lease()))));
     }
 
     // A client sends the keys to its member, in parts that fit into a request.

@@ -95,13 +95,13 @@ impl Put {
 
     /// Attaches the key to a lease. When the lease ends, the key is deleted.
     ///
-    /// A put without a lease, or with lease 0, detaches the key from its previous lease.
+    /// A put without a lease, or with `None` or 0, detaches the key from its previous lease.
     ///
     /// The put fails with [`LeaseNotFound`](ErrorKind::LeaseNotFound) and changes nothing if
     /// the lease does not exist when the put is applied. The same happens if the lease was granted
     /// in a [scope](Store::scoped) that does not contain the key.
-    pub fn lease(mut self, lease: LeaseId) -> Self {
-        self.call.method_mut().put.lease = lease;
+    pub fn lease(mut self, lease: impl Into<Option<LeaseId>>) -> Self {
+        self.call.method_mut().put.lease = lease.into().unwrap_or_default();
         self
     }
 
@@ -244,7 +244,7 @@ impl From<Put> for Op {
 /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let lease = store.grant(std::time::Duration::from_secs(60)).await?.id;
 /// store.txn().then(store.put("color", "green").lease(lease)).await?;
-/// assert_eq!(store.get("color").await?.kv.unwrap().lease(), lease);
+/// assert_eq!(store.get("color").await?.kv.unwrap().lease(), Some(lease));
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///

@@ -193,17 +193,22 @@ impl KeyValue {
         self.record.version()
     }
 
-    /// Returns the lease that the key is attached to, or 0 for none.
+    /// Returns the lease that the key is attached to, or `None` if it has none.
     ///
     /// The key is deleted when the lease ends.
     ///
     /// ```
     /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
     /// store.put("color", "green").wait()?;
-    /// assert_eq!(store.get("color").wait()?.kv.unwrap().lease().get(), 0);
+    /// assert_eq!(store.get("color").wait()?.kv.unwrap().lease(), None);
     /// # Ok::<(), quorate::Error>(())
     /// ```
-    pub fn lease(&self) -> LeaseId {
+    pub fn lease(&self) -> Option<LeaseId> {
+        Some(self.lease_or_zero()).filter(|lease| lease.get() != 0)
+    }
+
+    /// Returns the lease as commands and records store it, with 0 for none.
+    pub(crate) fn lease_or_zero(&self) -> LeaseId {
         self.record.lease()
     }
 

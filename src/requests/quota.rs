@@ -223,7 +223,7 @@ fn freed_bytes(
         // Holder keys use a reserve beyond the quota. If deleting one counted as freed space, each
         // release of a lock could add data to a full store.
         let is_kept = protected_prefix(delete.range.start(), kv.key()).is_some();
-        if is_kept || is_holder_key(kv.key(), kv.lease()) {
+        if is_kept || is_holder_key(kv.key(), kv.lease_or_zero()) {
             continue;
         }
         let is_new = freed.insert(kv.key().to_vec());

@@ -534,7 +534,7 @@ impl LeaseTable {
         revision: Revision,
         before: Option<&KeyValue>,
     ) {
-        if before.is_some_and(|before| before.lease() == lease) {
+        if before.is_some_and(|before| before.lease_or_zero() == lease) {
             return;
         }
         self.detach(before);
@@ -548,14 +548,15 @@ impl LeaseTable {
     /// Detaches a key from its lease after the key was deleted or put with another lease. `before`
     /// is the key's previous version.
     pub(super) fn detach(&mut self, before: Option<&KeyValue>) {
-        let Some(before) = before.filter(|before| before.lease() != LeaseId::new(0)) else {
+        let Some(before) = before.filter(|before| before.lease().is_some()) else {
             return;
         };
-        let lease = self.by_id.get_mut(&before.lease()).expect("the lease of a live key exists");
+        let lease =
+            self.by_id.get_mut(&before.lease_or_zero()).expect("the lease of a live key exists");
         lease.keys.remove(before.key());
         self.wait_queues.remove(before.key());
         if lease.is_implicit && lease.keys.is_empty() {
-            self.abandoned.insert(before.lease());
+            self.abandoned.insert(before.lease_or_zero());
         }
     }
 }

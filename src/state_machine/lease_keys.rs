@@ -44,10 +44,10 @@ impl StateMachine {
         // The unfinished command has already attached and detached keys, but the result must
         // describe the store before that command, which `view` shows. So add the keys that the
         // command has detached, then keep only the keys that have this lease in `view`.
-        let detached = detached.iter().filter(|before| before.lease() == id);
+        let detached = detached.iter().filter(|before| before.lease_or_zero() == id);
         let keys: BTreeSet<&[u8]> = lease.keys().chain(detached.map(KeyValue::key)).collect();
         let view = self.mvcc.view();
-        let is_attached = |key: &&[u8]| view.get(key).is_some_and(|kv| kv.lease() == id);
+        let is_attached = |key: &&[u8]| view.get(key).is_some_and(|kv| kv.lease_or_zero() == id);
         let keys = keys.into_iter().filter(is_attached);
         Ok(LeaseKeys::Listed(keys.map(Bytes::copy_from_slice).collect()))
     }

@@ -64,7 +64,7 @@ impl_encode!(struct KeyIdentity { key, create_revision, lease });
 impl KeyIdentity {
     /// Returns whether the version `kv` has this identity. A tombstone never matches.
     pub fn matches(&self, kv: &KeyValue) -> bool {
-        (kv.create_revision(), kv.lease()) == (self.create_revision, self.lease)
+        (kv.create_revision(), kv.lease_or_zero()) == (self.create_revision, self.lease)
     }
 }
 

@@ -340,10 +340,10 @@ fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
     let is_job = |key: &[u8]| JobKey::parse(key).is_some();
     let is_indexed = |record: &Record| record.lease().get() != 0 || is_job(record.key());
     mvcc.for_each_live(is_indexed, |kv| {
-        if kv.lease().get() != 0 {
-            is_consistent &= leases.attach(kv.key(), kv.lease());
+        if kv.lease().is_some() {
+            is_consistent &= leases.attach(kv.key(), kv.lease_or_zero());
         }
-        if WaitQueues::tracks(kv.key(), kv.lease()) {
+        if WaitQueues::tracks(kv.key(), kv.lease_or_zero()) {
             entries.push(kv.clone());
         }
         jobs.insert(&kv);

@@ -362,7 +362,7 @@ impl<'a> ChangeStep<'a> {
         let before = self.write.put(key, value, lease);
         self.left = self.left.saturating_sub(1);
         self.leases.update_attachment(key, lease, self.write.revision(), before.as_ref());
-        if let Some(before) = before.as_ref().filter(|before| before.lease() != LeaseId::new(0)) {
+        if let Some(before) = before.as_ref().filter(|before| before.lease().is_some()) {
             self.detached.push(before.clone());
         }
         before
@@ -394,7 +394,7 @@ impl<'a> ChangeStep<'a> {
 
     fn on_deleted(&mut self, before: &KeyValue) {
         self.left = self.left.saturating_sub(1);
-        if before.lease() != LeaseId::new(0) {
+        if before.lease().is_some() {
             self.leases.detach(Some(before));
             self.detached.push(before.clone());
         }

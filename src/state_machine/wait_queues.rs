@@ -139,7 +139,7 @@ impl WaitQueues {
         let mut queues = Self { now: HoldStart { clock_ms, is_restored: true }, ..Self::default() };
         leased.sort_by_key(KeyValue::create_revision);
         for kv in leased {
-            queues.add(kv.key(), kv.lease(), kv.create_revision());
+            queues.add(kv.key(), kv.lease_or_zero(), kv.create_revision());
         }
         queues.set_clock(clock_ms);
         queues

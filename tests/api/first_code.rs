@@ -5,11 +5,13 @@ use std::collections::{BTreeSet, VecDeque};
 use quorate::txn::{IntoOps, Txn};
 use quorate::{Compare, Op, Store};
 
+use super::cluster::TIMEOUT;
 use super::via::{Via, test_both};
 
 test_both! {
     async:
     operations_come_from_any_iterator,
+    a_key_has_a_lease_or_none,
 }
 
 /// `TXN-20`
@@ -56,5 +58,19 @@ async fn operations_come_from_any_iterator(via: Via) -> anyhow::Result<()> {
     store.queue("q").enqueue("job").await?;
     let job = store.queue("q").claim().await?;
     assert_eq!(job.ack().then(keys.iter().map(Op::delete)).await?.delete(1)?.deleted, 1);
+    Ok(())
+}
+
+/// `DM-6`
+async fn a_key_has_a_lease_or_none(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let read = async |key| anyhow::Ok(store.get(key).await?.kv.unwrap());
+    for lease in [Some(store.grant(TIMEOUT * 10).await?.id), None] {
+        store.put("original", "").lease(lease).await?;
+        let original = read("original").await?;
+        assert_eq!(original.lease(), lease);
+        store.txn().then(Op::put("copy", "").lease(original.lease())).await?;
+        assert_eq!(read("copy").await?.lease(), lease);
+    }
     Ok(())
 }

@@ -115,7 +115,8 @@ async fn a_waiter_that_loses_its_quorum_is_not_told_that_the_lock_is_busy(via: V
 fn a_lost_session_and_a_session_that_is_left_to_expire_are_logged(via: Via) {
     log_events::record();
     let (cluster, store) = via.open_single();
-    let lease_of = |guard: &LockGuard| store.get(guard.key()).wait().unwrap().kv.unwrap().lease();
+    let lease_of =
+        |guard: &LockGuard| store.get(guard.key()).wait().unwrap().kv.unwrap().lease().unwrap();
     let closed = session(&store);
     let closed_lease = closed.lease();
     closed.close().wait().unwrap();

@@ -134,8 +134,8 @@ async fn a_put_if_absent_writes_once_and_leaves_no_lease(via: Via) -> anyhow::Re
     assert_eq!((first.written, second.written, second.lease), (true, false, None));
     assert_eq!(second.header.revision, first.header.revision);
     let kept = second.prev_kv.unwrap();
-    assert_eq!((kept.value(), Some(kept.lease())), (&b"first"[..], first.lease));
-    assert_eq!(store.leases().await?.leases, [kept.lease()]);
+    assert_eq!((kept.value(), kept.lease()), (&b"first"[..], first.lease));
+    assert_eq!(store.leases().await?.leases, [kept.lease().unwrap()]);
 
     store.delete("k").await?;
     let again = store.put("k", "third").if_absent().await?;
@@ -383,7 +383,7 @@ async fn states_are_json_with_readable_keys(via: Via) -> anyhow::Result<()> {
     let mut watcher = store.watch("k").list().await?.watcher;
     let revision = store.put("k", [0xff, 1]).await?.header.revision;
     let kv = json!({
-        "key": "k", "value": [255, 1], "version": 1, "lease": "0",
+        "key": "k", "value": [255, 1], "version": 1, "lease": null,
         "create_revision": revision, "mod_revision": revision,
     });
     assert_eq!(to_value(store.get("k").await?)?["kv"], kv);

@@ -404,7 +404,7 @@ impl From<&KeyValue> for Kv {
             create: kv.create_revision(),
             modified: kv.mod_revision(),
             version: kv.version(),
-            lease: kv.lease(),
+            lease: kv.lease().unwrap_or_default(),
         }
     }
 }

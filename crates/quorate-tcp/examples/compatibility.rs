@@ -68,7 +68,7 @@ async fn run_client(address: &str) -> Result<()> {
     let store = connect_without_tls([address]).await?;
     let leased = store.get("leased").await?.kv.context("the key is lost")?;
     ensure!(leased.value() == b"value", "the value has changed");
-    store.keep_alive(leased.lease()).await?;
+    store.keep_alive(leased.lease().context("the key has lost its lease")?).await?;
 
     let session = store.session(TIMEOUT).await?;
     let guard = store.lock("lock").acquire().session(&session).await?;

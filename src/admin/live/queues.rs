@@ -132,14 +132,14 @@ pub(super) fn summarize_queues(
 /// Returns `None` if the session of the worker has ended since the scan.
 fn summarize_worker(machine: &StateMachine, kv: &KeyValue) -> Option<WorkerSummary> {
     let WorkerRecord { member, concurrency } = WorkerRecord::of(kv);
-    let lease = machine.leases().get(kv.lease())?;
+    let lease = machine.leases().get(kv.lease()?)?;
     let member = machine.members().get(member).filter(|_| lease.owner.is_empty());
     let known = |bytes: &[u8]| (!bytes.is_empty()).then(|| text(bytes));
     Some(WorkerSummary {
         member: member.map(|member| member.name.clone()),
         client: known(&lease.owner),
         address: known(&lease.address).or_else(|| known(member?.address.as_bytes())),
-        lease: kv.lease(),
+        lease: kv.lease_or_zero(),
         concurrency,
     })
 }

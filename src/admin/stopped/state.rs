@@ -238,7 +238,7 @@ impl StoredKey {
             create_revision: kv.create_revision(),
             mod_revision: kv.mod_revision(),
             version: kv.version(),
-            lease: kv.lease(),
+            lease: kv.lease_or_zero(),
             value_bytes: kv.value_len() as u64,
         }
     }

@@ -129,7 +129,7 @@ async fn search_keys(pin: &RevisionPin, scope: &Scope, lease: LeaseId) -> Result
     let mut last = None::<KeyValue>;
     loop {
         let mut chunk = pin.chunk(&range, last.as_ref().map(KeyValue::key), STEP_KEYS)?;
-        let attached = chunk.iter().filter(|kv| kv.lease() == lease);
+        let attached = chunk.iter().filter(|kv| kv.lease() == Some(lease));
         for kv in attached {
             keys.push(visible_key(scope, &Bytes::copy_from_slice(kv.key()))?);
         }

@@ -266,7 +266,7 @@ impl HandleTester {
         let last = self.relative_revision(kv.mod_revision());
         let key = without_entry_number(kv.key());
         let value = kv.value();
-        let lease = kv.lease();
+        let lease = kv.lease_or_zero();
         format!("{key:?}={value:?}@{create}/{last}/{} of {lease}", kv.version())
     }
 

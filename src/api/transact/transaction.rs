@@ -131,7 +131,9 @@ impl Transaction {
         let lease = match self.writes.get(&key) {
             Some(BufferedWrite::Put(_, lease)) => Some(*lease),
             Some(BufferedWrite::Delete) => None,
-            Some(BufferedWrite::Update(_)) | None => self.read_key(key).await?.map(|kv| kv.lease()),
+            Some(BufferedWrite::Update(_)) | None => {
+                self.read_key(key).await?.and_then(|kv| kv.lease())
+            }
         };
         Ok(lease.filter(|lease| lease.get() != 0))
     }
@@ -241,7 +243,7 @@ impl Transaction {
     /// store.put("members/me", "idle").lease(lease).await?;
     ///
     /// store.transact(async |tx| tx.put_keeping_lease("members/me", "busy").await).await?;
-    /// assert_eq!(store.get("members/me").await?.kv.unwrap().lease(), lease);
+    /// assert_eq!(store.get("members/me").await?.kv.unwrap().lease(), Some(lease));
     /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub async fn put_keeping_lease(

@@ -246,7 +246,7 @@ impl_op_options! {
     Put, "a put", Put(op):
     if_absent() => op.if_absent = true;
     prev_value() => op.put.prev = true;
-    lease(lease: LeaseId) => op.put.lease = lease;
+    lease(lease: impl Into<Option<LeaseId>>) => op.put.lease = lease.into().unwrap_or_default();
     ignore_value() => op.put.ignore_value = true;
     ignore_lease() => op.put.ignore_lease = true;
 }

@@ -64,7 +64,7 @@ fn a_candidate_leads_when_all_before_it_have_gone() {
     assert!(
         kv.key().starts_with(&reserved(&format!("#election/e/{:x}-7-", sessions[0].lease().get())))
     );
-    assert_eq!(kv.lease(), sessions[0].lease());
+    assert_eq!(kv.lease_or_zero(), sessions[0].lease());
     let mut waiting = ["two", "three"].map(|value| election.campaign(value).session(&sessions[1]));
     assert!(waiting.iter_mut().all(|call| poll_once(call).is_none()), "REC-19");
     let [second, mut third] = waiting;
@@ -89,7 +89,10 @@ fn proclaim_changes_only_the_value() {
     block_on(lead.proclaim("three")).unwrap();
     let kv = store.get(lead.key().clone()).wait().unwrap().kv.unwrap();
     assert_eq!((kv.value(), kv.create_revision()), (&b"three"[..], lead.token()));
-    assert_eq!((kv.lease(), kv.mod_revision()), (session.lease(), put.header.revision.next()));
+    assert_eq!(
+        (kv.lease_or_zero(), kv.mod_revision()),
+        (session.lease(), put.header.revision.next())
+    );
     // Another client deletes the key and creates it again.
     store.delete(lead.key().clone()).wait().unwrap();
     store.put(lead.key().clone(), "other").wait().unwrap();

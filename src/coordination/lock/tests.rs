@@ -38,7 +38,7 @@ fn the_key_is_in_a_directory_and_has_the_lease_in_its_name() {
     let guard = acquired(&store, &session);
     let kv = store.get(guard.key().clone()).wait().unwrap().kv.unwrap();
     assert!(kv.key().starts_with(&reserved(&format!("#lock/l/{:x}-7-", session.lease().get()))));
-    assert_eq!((kv.lease(), kv.value()), (session.lease(), &b""[..]));
+    assert_eq!((kv.lease_or_zero(), kv.value()), (session.lease(), &b""[..]));
     assert_eq!((kv.create_revision(), kv.version()), (guard.token(), 1), "REC-6");
     assert!(store.lock("").acquire().session(&session).wait().unwrap_err().is_invalid());
 }

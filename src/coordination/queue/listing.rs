@@ -393,7 +393,7 @@ impl QueueReader {
             is_superseded: record.is_superseded(),
             failures: record.attempts.into(),
             last_error,
-            lease: Some(kv.lease()).filter(|lease| lease.get() != 0),
+            lease: kv.lease(),
             client: None,
             age: Duration::from_millis(now.saturating_sub(record.since)),
             remaining: record

@@ -107,7 +107,7 @@ struct Ownership {
 
 impl Ownership {
     fn new(kv: &KeyValue) -> Self {
-        Self { lease: kv.lease(), token: kv.create_revision() }
+        Self { lease: kv.lease_or_zero(), token: kv.create_revision() }
     }
 }
 
@@ -399,7 +399,7 @@ impl ShardWorker {
         let has_count = |kv: &&KeyValue| kv.key().ends_with(suffix.as_bytes());
         let registered =
             newest_by_name(self.mirror.directory.below(&self.keys.workers).filter(has_count));
-        let leases: Vec<LeaseId> = registered.values().map(|kv| kv.lease()).collect();
+        let leases: Vec<LeaseId> = registered.values().map(|kv| kv.lease_or_zero()).collect();
         let workers: BTreeMap<LeaseId, usize> = leases.iter().copied().zip(0..).collect();
         if !workers.contains_key(&self.session_ref.lease()) {
             let name = &self.name;

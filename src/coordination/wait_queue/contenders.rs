@@ -186,7 +186,7 @@ impl Contender {
             member,
             member_name: None,
             client: None,
-            lease: kv.lease(),
+            lease: kv.lease_or_zero(),
             token: kv.create_revision(),
             key: Bytes::copy_from_slice(kv.key()),
             value: Bytes::copy_from_slice(kv.value()),

@@ -141,7 +141,7 @@ impl LeasedEntry {
         let (create_revision, is_settled) = if done.succeeded() {
             (entered_at, false)
         } else {
-            let existing = existing_key(&done).filter(|(own, _)| own.lease() == lease);
+            let existing = existing_key(&done).filter(|(own, _)| own.lease_or_zero() == lease);
             let (own, oldest) = existing.ok_or_else(|| lost_error(&key))?;
             (own.create_revision(), !waits(&queue.directory, own, oldest))
         };
@@ -188,7 +188,7 @@ impl LeasedEntry {
     }
 
     fn matches(&self, kv: &KeyValue) -> bool {
-        kv.create_revision() == self.create_revision && kv.lease() == self.lease
+        kv.create_revision() == self.create_revision && kv.lease_or_zero() == self.lease
     }
 }
 

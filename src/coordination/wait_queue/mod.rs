@@ -98,7 +98,7 @@ impl WaitQueue {
 
 /// Returns whether a key is an entry of the wait queue in `directory`, and not other data.
 pub(super) fn is_wait_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
-    kv.key().strip_prefix(directory).is_some_and(|name| is_entry_name(name, kv.lease()))
+    kv.key().strip_prefix(directory).is_some_and(|name| is_entry_name(name, kv.lease_or_zero()))
 }
 
 /// Returns whether a key is an entry of any wait queue. Always false for a deleted key.

@@ -26,7 +26,7 @@ fn only_the_value_is_hidden() {
     let without_value = key_value(5).without_value();
     assert_eq!((without_value.key(), without_value.value()), (b"key".as_slice(), b"".as_slice()));
     assert!(without_value.value_bytes().is_empty());
-    assert_eq!((without_value.version(), without_value.lease()), (3, LeaseId::new(9)));
+    assert_eq!((without_value.version(), without_value.lease_or_zero()), (3, LeaseId::new(9)));
     assert_ne!(without_value, key_value(5));
 }
 

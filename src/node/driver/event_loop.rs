@@ -515,7 +515,8 @@ fn look_up(core: &Core, request: &Request) -> Result<Response> {
         Lookup::Clock => Response::Clock(core.estimate_clock()),
         Lookup::ClientNames(keys) => {
             let view = machine.mvcc().view();
-            let leases = Vec::from_iter(keys.iter().filter_map(|key| Some(view.get(key)?.lease())));
+            let leases =
+                Vec::from_iter(keys.iter().filter_map(|key| Some(view.get(key)?.lease_or_zero())));
             Response::ClientNames(machine.leases().clients_of(&leases).into_iter().collect())
         }
         Lookup::MemberNames => Response::MemberNames(

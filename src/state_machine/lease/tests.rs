@@ -55,7 +55,7 @@ impl LeaseTester {
         self.machine.publish();
         let query = crate::mvcc::Query::new(KeyRange::all());
         let page = self.machine.reader().query(&query).unwrap();
-        page.kvs.iter().map(|kv| (kv.key().to_vec(), kv.lease().get())).collect()
+        page.kvs.iter().map(|kv| (kv.key().to_vec(), kv.lease_or_zero().get())).collect()
     }
 }
 

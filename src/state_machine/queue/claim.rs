@@ -260,7 +260,7 @@ impl ClaimedJob {
     ) -> Option<JobCommand> {
         let (job, stored) = self.stored_claim(view)?;
         let id = Bytes::copy_from_slice(job.id);
-        let claim = ClaimRef { id, token: self.token, lease: stored.lease() };
+        let claim = ClaimRef { id, token: self.token, lease: stored.lease_or_zero() };
         let change = change(claim, JobRecord::of(&stored));
         Some(JobCommand { queue: Bytes::copy_from_slice(job.queue), change })
     }

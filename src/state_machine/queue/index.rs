@@ -91,7 +91,12 @@ pub(super) struct StoredRecord<'a> {
 
 impl<'a> StoredRecord<'a> {
     pub(super) fn new(kv: &'a KeyValue, record: &'a JobRecord) -> Self {
-        Self { key: kv.key(), record, lease: kv.lease(), written_at: kv.record().position() }
+        Self {
+            key: kv.key(),
+            record,
+            lease: kv.lease_or_zero(),
+            written_at: kv.record().position(),
+        }
     }
 
     fn deadline(&self, state: JobState) -> Option<Deadline> {
@@ -125,7 +130,11 @@ impl JobIndex {
             JobPart::Worker => {
                 entry(&mut self.queues, job.queue).counts.workers += 1;
                 self.totals.workers += 1;
-                self.shares.add(job.queue, kv.lease(), WorkerRecord::of(kv).concurrency.into());
+                self.shares.add(
+                    job.queue,
+                    kv.lease_or_zero(),
+                    WorkerRecord::of(kv).concurrency.into(),
+                );
             }
             JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
@@ -181,7 +190,7 @@ impl JobIndex {
                 }
             }
             JobPart::Pause => self.remove_pause(job.queue),
-            JobPart::Worker => self.remove_worker(job.queue, kv.lease()),
+            JobPart::Worker => self.remove_worker(job.queue, kv.lease_or_zero()),
             JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
         None
@@ -256,9 +265,9 @@ impl JobIndex {
     /// any other one is deleted here only when its lease ends.
     pub(super) fn note_deletion(&mut self, before: &KeyValue, revision: Revision) {
         if let Some(ends) = &mut self.claim_ends
-            && before.lease() != LeaseId::new(0)
+            && before.lease().is_some()
         {
-            ends.insert(before.lease(), revision);
+            ends.insert(before.lease_or_zero(), revision);
         }
     }
 

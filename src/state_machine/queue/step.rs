@@ -284,7 +284,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     fn change_claim(&mut self, job: JobKey<'_>, claim: &KeyValue, change: &JobChange) {
         if let JobChange::Extend { time_limit, .. } = change {
             let record = JobRecord { until: self.now + time_limit, ..JobRecord::of(claim) };
-            self.put_record(job, JobState::Claimed, &record, claim.lease());
+            self.put_record(job, JobState::Claimed, &record, claim.lease_or_zero());
             return;
         }
         let record = self.take(job, JobState::Claimed).expect("the caller has found the claim");
@@ -629,5 +629,5 @@ impl ClaimRef {
 }
 
 fn is_claim(claimed: &KeyValue, token: Revision, lease: LeaseId) -> bool {
-    claimed.create_revision() == token && claimed.lease() == lease
+    claimed.create_revision() == token && claimed.lease_or_zero() == lease
 }

@@ -134,7 +134,7 @@ impl QueueTester {
     }
 
     fn first_claim(&self) -> ClaimRef {
-        let claim = self.keys().into_iter().find(|kv| kv.lease() == LEASE);
+        let claim = self.keys().into_iter().find(|kv| kv.lease_or_zero() == LEASE);
         let id = claim.as_ref().map(|kv| JobKey::parse(kv.key()).unwrap().0.id.to_vec());
         let token = claim.as_ref().map(KeyValue::create_revision).unwrap_or_default();
         ClaimRef { id: id.unwrap_or_default().into(), token, lease: LEASE }
@@ -535,7 +535,7 @@ fn the_ack_of_a_slow_job_delays_the_alarm_of_its_queue() {
     }
     tester.apply(&Command::Claim(ClaimCommand { lease, ..batch(1, 1) }));
     tester.complete(&Command::Tick { advance: 2 * MINUTE });
-    let stored = tester.keys().into_iter().find(|kv| kv.lease() == lease).unwrap();
+    let stored = tester.keys().into_iter().find(|kv| kv.lease_or_zero() == lease).unwrap();
     let claim = ClaimRef { id: "a".into(), token: stored.create_revision(), lease };
     tester.apply(&Command::Job(job(JobChange::Ack { claim, result: Bytes::new() })));
     tester.apply(&Command::Claim(ClaimCommand { lease, ..batch(2, 1) }));

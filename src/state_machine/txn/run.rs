@@ -35,7 +35,7 @@ impl PutCommand {
         // A deleted key counts as missing.
         let Some(kept) = view.get(&self.key) else { return Err(Rejection::KeyNotFound) };
         // The key's lease can have expired without being deleted yet. No put may keep such a lease.
-        if self.ignore_lease { check_lease(&self.key, kept.lease()) } else { Ok(()) }
+        if self.ignore_lease { check_lease(&self.key, kept.lease_or_zero()) } else { Ok(()) }
     }
 
     /// Writes the new version. Returns the previous key-value pair if it is requested.
@@ -44,7 +44,7 @@ impl PutCommand {
         let kept = if keeps { step.view().get(&self.key) } else { None };
         let kept = kept.as_ref();
         let value = kept.filter(|_| self.ignore_value).map_or(self.value.as_ref(), KeyValue::value);
-        let lease = kept.filter(|_| self.ignore_lease).map_or(self.lease, KeyValue::lease);
+        let lease = kept.filter(|_| self.ignore_lease).map_or(self.lease, KeyValue::lease_or_zero);
         step.put(&self.key, value, lease).filter(|_| self.prev)
     }
 

@@ -152,7 +152,7 @@ fn put_over_leased_key(ignore_value: bool, ignore_lease: bool) -> KeyValue {
 #[test]
 fn a_put_that_keeps_only_the_value_detaches_the_lease() {
     let lease = LeaseId::new(9);
-    let shown = |kv: KeyValue| (kv.value().to_vec(), kv.lease(), kv.version());
+    let shown = |kv: KeyValue| (kv.value().to_vec(), kv.lease_or_zero(), kv.version());
     assert_eq!(shown(put_over_leased_key(true, false)), (b"v".to_vec(), LeaseId::new(0), 2));
     assert_eq!(shown(put_over_leased_key(true, true)), (b"v".to_vec(), lease, 2), "KV-37");
     assert_eq!(shown(put_over_leased_key(false, true)), (Vec::new(), lease, 2), "KV-35");

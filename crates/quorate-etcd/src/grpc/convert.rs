@@ -25,7 +25,7 @@ pub(super) fn key_value(kv: &KeyValue) -> mvccpb::KeyValue {
         mod_revision: signed(kv.mod_revision().get()),
         version: signed(kv.version()),
         value: kv.value_bytes(),
-        lease: kv.lease().get().cast_signed(),
+        lease: kv.lease().unwrap_or_default().get().cast_signed(),
     }
 }
 

@@ -191,8 +191,8 @@ fn candidacy(leader: Option<pb::LeaderKey>) -> Result<(Bytes, Compare), EtcdErro
 /// if its name is `directory` followed by its lease id.
 fn first_candidate<'a>(directory: &[u8], kvs: &'a [KeyValue]) -> Option<&'a KeyValue> {
     let is_candidate = |kv: &&KeyValue| {
-        let lease = kv.lease().get();
-        lease != 0 && kv.key().strip_prefix(directory) == Some(format!("{lease:x}").as_bytes())
+        let name = kv.key().strip_prefix(directory);
+        kv.lease().is_some_and(|lease| name == Some(format!("{:x}", lease.get()).as_bytes()))
     };
     kvs.iter().filter(is_candidate).min_by_key(|kv| kv.create_revision())
 }

@@ -65,7 +65,7 @@ impl Scenario {
     pub(super) fn entries(&self) -> Vec<LeaseId> {
         let reserved = KeyRange::prefix(b"\xffquorate/".to_vec());
         let kvs = self.wait(self.store(&self.others[1]).range(reserved)).unwrap().kvs;
-        kvs.iter().map(quorate::KeyValue::lease).collect()
+        kvs.iter().map(|kv| kv.lease().unwrap_or_default()).collect()
     }
 
     fn revision(&self) -> quorate::Revision {

@@ -162,7 +162,7 @@ impl StoredJobs {
     pub(super) fn workers(&self, queue: &[u8]) -> BTreeMap<LeaseId, WorkerRecord> {
         let prefix = [queue, b"~worker/"].concat();
         let keys = self.0.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
-        keys.map(|(_, kv)| (kv.lease(), WorkerRecord::of(kv))).collect()
+        keys.map(|(_, kv)| (kv.lease().unwrap_or_default(), WorkerRecord::of(kv))).collect()
     }
 
     pub(super) fn error_count(&self, queue: &[u8]) -> usize {
@@ -192,7 +192,7 @@ impl StoredJobs {
         let states = STATES.into_iter().filter_map(|(part, state)| Some((state, get(part)?)));
         let (state, kv) = match states.collect::<Vec<_>>()[..] {
             [] if value.is_none() && error.is_none() => return Ok(None),
-            [(state, kv)] if (state == JobState::Claimed) == (kv.lease().get() > 0) => (state, kv),
+            [(state, kv)] if (state == JobState::Claimed) == kv.lease().is_some() => (state, kv),
             ref states => {
                 return Err(format!(
                     "job invariant 1: {name:?} has the value {value:?}, the error {error:?} and \
@@ -213,7 +213,7 @@ impl StoredJobs {
             error
         };
         let token = kv.create_revision();
-        let lease = kv.lease();
+        let lease = kv.lease().unwrap_or_default();
         Ok(Some(ReferenceJob {
             state,
             value,

@@ -586,8 +586,8 @@ pub mod shards {
 /// ```
 pub mod txn {
     pub use crate::api::{
-        IntoOps, Isolation, OpResponse, Operand, Transact, TransactResponse, Transaction, Txn,
-        TxnOp, TxnResponse,
+        IntoOperand, IntoOps, Isolation, OpResponse, Operand, Transact, TransactResponse,
+        Transaction, Txn, TxnOp, TxnResponse,
     };
 }
 

@@ -104,7 +104,7 @@ pub(crate) use turns::{
     CreatedEntry, EntryWrite, check_not_own_lock, read_turn, turn_query, wait_for_own_releases,
     wait_for_turn,
 };
-pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
+pub use txn::{Compare, IntoOperand, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
     Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,

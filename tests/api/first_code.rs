@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use quorate::txn::{IntoOps, Txn};
+use quorate::txn::{IntoOperand, IntoOps, Operand, Txn};
 use quorate::{Compare, Op, Store};
 
 use super::cluster::TIMEOUT;
@@ -12,6 +12,7 @@ test_both! {
     async:
     operations_come_from_any_iterator,
     a_key_has_a_lease_or_none,
+    a_condition_takes_plain_numbers,
 }
 
 /// `TXN-20`
@@ -71,6 +72,46 @@ async fn a_key_has_a_lease_or_none(via: Via) -> anyhow::Result<()> {
         assert_eq!(original.lease(), lease);
         store.txn().then(Op::put("copy", "").lease(original.lease())).await?;
         assert_eq!(read("copy").await?.lease(), lease);
+    }
+    Ok(())
+}
+
+/// `TXN-2`, `TXN-3`
+async fn a_condition_takes_plain_numbers(via: Via) -> anyhow::Result<()> {
+    fn is<T>(left: Operand<T>, right: impl IntoOperand<T>) -> Compare {
+        left.equals(right)
+    }
+
+    let (_cluster, store) = via.open_single();
+    let lease = store.grant(TIMEOUT * 10).await?.id;
+    let is_missing = [
+        Compare::create_revision("k").equals(0),
+        Compare::mod_revision("k").less_than(1),
+        Compare::version("k").equals(0),
+        Compare::lease("k").equals(0),
+        Compare::lease("k").equals(None),
+        is(Compare::create_revision("k"), 0),
+    ];
+    let holds = async |condition| store.txn().when(condition).await.unwrap().succeeded();
+    for condition in is_missing.clone() {
+        assert!(holds(condition).await);
+    }
+
+    store.put("k", "v").lease(lease).await?;
+    let kv = store.get("k").await?.kv.unwrap();
+    for condition in is_missing {
+        assert!(!holds(condition).await);
+    }
+    for condition in [
+        Compare::create_revision("k").greater_than(0),
+        Compare::mod_revision("k").equals(kv.mod_revision().get()),
+        Compare::lease("k").not_equals(0),
+        is(Compare::mod_revision("k"), kv.mod_revision()),
+        is(Compare::lease("k"), kv.lease()),
+        is(Compare::lease("k"), lease),
+        is(Compare::value("k"), "v"),
+    ] {
+        assert!(holds(condition).await);
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! The conditions of a transaction.
 
+use std::convert::identity;
+
 use bytes::Bytes;
 
 use crate::api::scope::Scope;
@@ -25,6 +27,7 @@ use crate::state_machine::txn::{self, CompareOperator, CompareTarget};
 /// assert!(holds(Compare::value("color").not_equals("blue"))?);
 /// assert!(!holds(Compare::version("color").greater_than(1))?);
 /// assert!(holds(Compare::absent("shape"))?);
+/// assert!(holds(Compare::create_revision("shape").equals(0))?);
 /// assert!(!holds(Compare::value("shape").not_equals("round"))?);
 /// assert!(holds(Compare::mod_revision(KeyRange::prefix("c")).less_than(seen.next()))?);
 /// # Ok::<(), quorate::Error>(())
@@ -155,8 +158,32 @@ impl<T> Operand<T> {
     }
 }
 
-/// The right side of a condition. For a value, this is any text or bytes.
+/// The right side of a condition whose left side is an [`Operand<T>`].
+///
+/// | left side | right side |
+/// |---|---|
+/// | a value | any text or bytes: see [`IntoBytes`] |
+/// | a version | a `u64` |
+/// | a revision | a [`Revision`], or a `u64` |
+/// | a lease | a [`LeaseId`], an `Option` of it, or a `u64`; `None` and 0 mean no lease |
+///
+/// ```
+/// use quorate::txn::{IntoOperand, Operand};
+/// use quorate::{Compare, Revision};
+///
+/// fn between<T: Clone>(
+///     left: Operand<T>,
+///     low: impl IntoOperand<T>,
+///     high: impl IntoOperand<T>,
+/// ) -> [Compare; 2] {
+///     [left.clone().greater_than(low), left.less_than(high)]
+/// }
+///
+/// let is_old = between(Compare::create_revision("color"), 0, Revision::new(100));
+/// ```
+#[diagnostic::on_unimplemented(message = "`{Self}` cannot be compared with a stored `{T}`")]
 pub trait IntoOperand<T> {
+    /// Converts this value to the type of the left side.
     fn into_operand(self) -> T;
 }
 
@@ -167,13 +194,21 @@ impl<V: IntoBytes> IntoOperand<Bytes> for V {
 }
 
 macro_rules! impl_into_operand {
-    ($($number:ty),+) => {$(
-        impl IntoOperand<$number> for $number {
-            fn into_operand(self) -> $number {
-                self
+    ($($right:ty => $left:ty: $convert:expr;)+) => {$(
+        impl IntoOperand<$left> for $right {
+            fn into_operand(self) -> $left {
+                $convert(self)
             }
         }
     )+};
 }
 
-impl_into_operand!(u64, Revision, LeaseId);
+// Each left side accepts only one integer type. With two, a literal would become an `i32`.
+impl_into_operand! {
+    u64 => u64: identity;
+    Revision => Revision: identity;
+    u64 => Revision: Revision::new;
+    LeaseId => LeaseId: identity;
+    Option<LeaseId> => LeaseId: Option::unwrap_or_default;
+    u64 => LeaseId: LeaseId::new;
+}

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 pub(crate) use self::call::complete_reads;
 pub(super) use self::call::{TxnCall, TxnConverter, TxnRequest, txn_response};
-pub use self::compare::{Compare, Operand};
+pub use self::compare::{Compare, IntoOperand, Operand};
 pub(crate) use self::ops::check_handle;
 pub use self::ops::{IntoOps, Op};
 pub(super) use self::ops::{OpKind, PutOp};

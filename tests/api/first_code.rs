@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use quorate::txn::{IntoOperand, IntoOps, Operand, Txn};
-use quorate::{Compare, Op, Store};
+use quorate::{Access, Compare, ErrorKind, Op, Store};
 
 use super::cluster::TIMEOUT;
 use super::via::{Via, test_both};
@@ -13,6 +13,7 @@ test_both! {
     operations_come_from_any_iterator,
     a_key_has_a_lease_or_none,
     a_condition_takes_plain_numbers,
+    a_transaction_is_an_operation_with_the_limits_of_its_handle,
 }
 
 /// `TXN-20`
@@ -113,5 +114,42 @@ async fn a_condition_takes_plain_numbers(via: Via) -> anyhow::Result<()> {
     ] {
         assert!(holds(condition).await);
     }
+    Ok(())
+}
+
+/// `TXN-19`, `TXN-24`
+async fn a_transaction_is_an_operation_with_the_limits_of_its_handle(
+    via: Via,
+) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let tenant = store.scoped("tenant/");
+    store.put("k", "outside").await?;
+    let create = || {
+        let put = Op::txn().then(Op::put("k", "inside"));
+        tenant.txn().when(Compare::absent("k")).then(put).or_else(Op::get("k"))
+    };
+    let first = store.txn().then((create(), Op::get("tenant/k"))).await?;
+    assert!(first.txn(0)?.succeeded());
+    assert_eq!(first.get(1)?.kv.as_ref().unwrap().value(), b"inside");
+    let second = store.txn().then(create()).await?;
+    let found = second.txn(0)?.get(0)?.kv.as_ref().unwrap();
+    assert_eq!((found.key(), found.value()), (&b"k"[..], &b"inside"[..]));
+
+    let refusal = async |inner: Txn| store.txn().then(inner).await.unwrap_err().kind();
+    let none = store.restricted(Access::none());
+    assert_eq!(refusal(none.txn().when(Compare::absent("k"))).await, ErrorKind::PermissionDenied);
+    assert_eq!(refusal(none.txn().or_else(store.put("k", ""))).await, ErrorKind::PermissionDenied);
+    let writer = store.restricted(Access::none().write(quorate::KeyRange::key("k")));
+    let leased = Op::put("k", "").lease(store.grant(TIMEOUT * 10).await?.id);
+    assert_eq!(refusal(writer.txn().then(leased)).await, ErrorKind::Invalid);
+
+    let guard = store.lock("l").acquire().await?;
+    let fenced = || guard.store().txn().then(Op::put("k", "fenced"));
+    assert_eq!(refusal(fenced()).await, ErrorKind::Invalid);
+    guard.store().txn().then(fenced()).await?;
+
+    let mut polled = create();
+    (&mut polled).await?;
+    assert_eq!(refusal(polled).await, ErrorKind::Invalid);
     Ok(())
 }

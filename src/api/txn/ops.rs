@@ -7,7 +7,7 @@
 //! `is_invalid`: an option on the wrong kind of operation, and a getter for the wrong kind of
 //! response.
 
-use super::{Compare, TxnOp};
+use super::{Compare, Txn, TxnCall, TxnOp};
 use crate::api::call::{Method, MethodCall};
 use crate::api::read::GetQuery;
 use crate::api::{Scope, Store};
@@ -17,16 +17,16 @@ use crate::mvcc::{IntoBytes, KeyRange, Order, Query, SortBy};
 use crate::state_machine::queue::JobCommand;
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 
-/// An operation of a [`Txn`](crate::txn::Txn).
+/// An operation of a [`Txn`].
 ///
 /// The functions of this type create operations in the scope of their transaction. Their options
 /// are the same as for the request with the same name. If an operation gets an option of another
 /// kind, such as a get with a lease, its transaction fails with [`is_invalid`](Error::is_invalid).
 ///
 /// A request that was not polled yet converts to an operation too: a put, get, range or delete of a
-/// store handle, which may be typed, or an [`Enqueue`](crate::queue::Enqueue). It keeps the scope
-/// of its own handle, which must belong to the same node as the transaction. The timeout and the
-/// freshness come from the transaction.
+/// store handle, which may be typed, an [`Enqueue`](crate::queue::Enqueue), or another
+/// [`Txn`]. It keeps the scope and the access of its own handle, which must belong
+/// to the same node as the transaction. The timeout and the freshness come from the transaction.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -109,7 +109,7 @@ impl Op {
         Self::new(OpKind::Delete(DeleteCommand { range: range.into(), prev: false }))
     }
 
-    /// Creates a nested transaction.
+    /// Creates a nested transaction, in the scope of the transaction around it.
     ///
     /// Its conditions are checked together with the conditions of the outer transaction, before any
     /// operation is executed.
@@ -143,11 +143,7 @@ impl Op {
         request: &MethodCall<M>,
         kind: impl FnOnce(&M) -> Result<OpKind>,
     ) -> Self {
-        let kind = if request.is_new() {
-            kind(request.method())
-        } else {
-            Err(Error::invalid("an operation was polled before it became part of a transaction"))
-        };
+        let kind = if request.is_new() { kind(request.method()) } else { Err(polled_error()) };
         Self { kind: kind.unwrap_or_else(OpKind::Failed), store: Some(request.store().clone()) }
     }
 
@@ -175,7 +171,8 @@ impl Op {
 
     /// Converts the operation to a command, for a transaction that runs on `txn_store`.
     pub(in crate::api) fn to_command(&self, txn_store: &Store) -> Result<OpCommand> {
-        let scope = self.store.as_ref().unwrap_or(txn_store).scope();
+        let store = self.store.as_ref().unwrap_or(txn_store);
+        let scope = store.scope();
         let command = match &self.kind {
             OpKind::Put(put) => put.to_command(scope)?,
             OpKind::Get(GetQuery { key, at }) => {
@@ -190,7 +187,7 @@ impl Op {
                 let range = scope.full_range(delete.range.clone())?;
                 OpCommand::Delete(DeleteCommand { range, ..delete.clone() })
             }
-            OpKind::Txn(txn) => OpCommand::Txn(txn.to_command(txn_store)?),
+            OpKind::Txn(txn) => OpCommand::Txn(txn.to_command(store)?),
             OpKind::Job(job) => OpCommand::Job(job.clone()),
             OpKind::Failed(error) => return Err(error.clone()),
         };
@@ -199,6 +196,10 @@ impl Op {
         }
         Ok(command)
     }
+}
+
+fn polled_error() -> Error {
+    Error::invalid("an operation was polled before it became part of a transaction")
 }
 
 /// Checks that a request built from `store` may be used in a transaction on `txn_store`.
@@ -269,13 +270,21 @@ impl_op_options! {
     count_only() => query.count_only = true;
 }
 
+impl From<Txn> for Op {
+    fn from(txn: Txn) -> Self {
+        let TxnCall { store, op, request, .. } = txn.call;
+        let kind = if request.is_none() { OpKind::Txn(op) } else { OpKind::Failed(polled_error()) };
+        Self { kind, store: Some(store) }
+    }
+}
+
 impl From<TxnOp> for Op {
     fn from(txn: TxnOp) -> Self {
         Self::new(OpKind::Txn(txn))
     }
 }
 
-/// One operation or several, for [`Txn::then`](crate::txn::Txn::then).
+/// One operation or several, for [`Txn::then`].
 ///
 /// One operation is anything that converts to an [`Op`]. Several are an iterator, a collection such
 /// as an array, a `Vec` or an `Option`, or a tuple of up to eight elements. These can be nested,

@@ -12,6 +12,7 @@ use crate::mvcc::KeyRange;
 
 /// The field by which a range read sorts its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum SortBy {
     /// The key, bytewise.
     #[default]

@@ -28,6 +28,7 @@ const MAX_QUEUED_BYTES: usize = 4 << 20;
 ///         CacheChange::Put { prev: None, .. } => "created",
 ///         CacheChange::Put { prev: Some(_), .. } => "replaced",
 ///         CacheChange::Delete { .. } => "deleted",
+///         _ => "changed",
 ///     });
 /// })?;
 ///
@@ -39,8 +40,10 @@ const MAX_QUEUED_BYTES: usize = 4 << 20;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
 pub enum CacheChange {
     /// A key was created or overwritten.
+    #[non_exhaustive]
     Put {
         /// The key and its new value.
         kv: KeyValue,
@@ -48,6 +51,7 @@ pub enum CacheChange {
         prev: Option<KeyValue>,
     },
     /// A key was deleted.
+    #[non_exhaustive]
     Delete {
         /// The last version in the cache.
         prev: KeyValue,

@@ -224,6 +224,7 @@ impl Model {
                 SortBy::CreateRevision => a.create.cmp(&b.create),
                 SortBy::ModRevision => a.modified.cmp(&b.modified),
                 SortBy::Value => a.value.cmp(&b.value),
+                other => unreachable!("the model cannot sort by {other:?}"),
             };
             if query.order == Order::Descending { by.reverse() } else { by }
         });

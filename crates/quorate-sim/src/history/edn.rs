@@ -288,6 +288,7 @@ impl fmt::Display for AsEdn<'_, Query> {
             SortBy::CreateRevision => "create-revision",
             SortBy::ModRevision => "mod-revision",
             SortBy::Value => "value",
+            other => unreachable!("no workload sorts by {other:?}"),
         };
         let order = match self.0.order {
             Order::Ascending => "ascending",

@@ -52,6 +52,7 @@ impl HostedLoop {
                     revisions.insert(kv.key().to_vec(), kv.mod_revision())
                 }
                 CacheChange::Delete { prev, .. } => revisions.remove(prev.key()),
+                other => unreachable!("the view cannot apply {other:?}"),
             };
             instance.show(revisions.values().copied());
         })?;

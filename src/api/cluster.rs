@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::call::Call;
+use super::members::changed_list;
 use crate::api::{Members, Store};
 use crate::base::ids::NodeId;
 use crate::base::time::{Instant, timeouts};
@@ -53,7 +54,6 @@ fn check_not_stopping(store: &Store) -> Result<()> {
 /// the end of a stall, during which a quorum still confirms reads.
 async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
     let members = Members::new(store.clone());
-    let changes = members.watch();
     loop {
         let list = members.list_local().await?;
         let own = list.get(store.info().member);
@@ -75,11 +75,10 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
             return Err(Error::new(ErrorKind::Timeout, text));
         }
 
-        // Read the list again after a short interval even if `changes` reports nothing. The
-        // leader's reports about a standby do not change the list's version, so the watcher misses
-        // them.
+        // Read the list again after a short interval even if its version stays the same, because
+        // the leader's reports about a standby do not change the version.
         let interval = left.min(timeouts::MEMBER_POLL.of(store.limits().election_timeout));
-        if let Err(error) = changes.next().timeout(interval).await
+        if let Err(error) = changed_list(store, list.version).timeout(interval).await
             && error.kind() != ErrorKind::Timeout
         {
             return Err(error);

@@ -1,15 +1,18 @@
 //! The public calls that list and change the members.
 
 use std::fmt;
-use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::call::{Call, CallContext};
+use super::call::{Call, CallContext, StepsLeft};
 use super::kv::write_error;
+use super::retry::LoopMonitor;
+use super::watch::{
+    Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, end_after_error, impl_stream,
+};
 use crate::api::Store;
 use crate::base::ids::{Index, NodeId};
 use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
-use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::config::check_text;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Request;
@@ -38,8 +41,8 @@ use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange
 /// let config = Config::new("b", dir.join("b")).address("addr-b").seeds(["a"]).autopilot(false);
 /// let b = Node::open(config, network.endpoint()).wait()?;
 ///
-/// let changes = a.members().watch();
-/// while changes.next().wait()?.get(id).unwrap().role != MemberRole::Voter {}
+/// let mut changes = a.members().watch();
+/// while changes.next().wait().unwrap()?.get(id).unwrap().role != MemberRole::Voter {}
 /// # Ok(())
 /// # }
 /// ```
@@ -88,7 +91,11 @@ impl Members {
 
     /// Returns a watcher of the list of members.
     pub fn watch(&self) -> MemberWatcher {
-        MemberWatcher { store: self.store.clone(), seen: Arc::new(AtomicU64::new(0)) }
+        MemberWatcher {
+            store: self.store.clone(),
+            next_list: MemberWatcher::list_after(&self.store, Index::default()),
+            end_state: WatchEndState::default(),
+        }
     }
 
     /// Adds a member for a new node at `address`, and returns the member's id.
@@ -317,47 +324,101 @@ impl fmt::Debug for Members {
     }
 }
 
-/// A watcher of the list of members: see [`Members::watch`].
+/// A stream of the lists of members: see [`Members::watch`].
+///
+/// The first item is this member's current list, as soon as the member has one. Each further item
+/// has a higher [`version`](MemberList::version). A slow reader skips to the newest list.
+///
+/// The watcher is a [`Stream`](futures_core::Stream), and [`into_iter`](IntoIterator::into_iter)
+/// returns a blocking iterator. It ends only with an [error that ends loops](crate::role#errors).
 ///
 /// ```no_run
 /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
-/// let changes = node.members().watch();
-/// loop {
-///     let list = changes.next().await?;
-///     println!("{} members at version {}", list.members.len(), list.version);
+/// let mut changes = node.members().watch();
+/// while let Some(list) = changes.next().await {
+///     println!("there are {} members", list?.members.len());
 /// }
+/// # Ok(())
 /// # }
 /// ```
+#[must_use = "a watcher ends when it is dropped"]
 pub struct MemberWatcher {
     store: Store,
-    /// The version of the member list that `next` returned most recently.
-    seen: Arc<AtomicU64>,
+    next_list: StepsLeft<MemberList>,
+    end_state: WatchEndState,
 }
 
 impl MemberWatcher {
-    /// Waits for a member list whose [`version`](MemberList::version) is higher than the version of
-    /// the last list returned.
+    /// Returns a future for the next list. The future yields `None` after the watcher has ended.
     ///
-    /// The first call returns this member's current list, as soon as the member has one. If several
-    /// changes happen between two calls, the watcher returns only the resulting list. The call has
-    /// no timeout unless you set one. If the call is dropped or times out, no change is missed.
-    pub fn next(&self) -> Call<MemberList> {
-        let seen = Arc::clone(&self.seen);
-        let next = Call::new(&self.store, async move |context| {
-            let after = Index::new(seen.load(Ordering::Relaxed));
-            context.store.start(Request::MembersChanged(after), Duration::MAX)?.await?;
-            let list = local_list(&context).await?;
-            seen.store(list.version.get(), Ordering::Relaxed);
-            Ok(list)
-        });
-        next.waits_until("the members changed")
+    /// Await the future, or block with [`wait`](Next::wait). Dropping the future loses no item.
+    #[expect(clippy::should_implement_trait, reason = "returns a future, as for streams")]
+    pub fn next(&mut self) -> Next<'_, Self> {
+        Next::new(self)
+    }
+
+    /// Blocks until the next list arrives. Returns `None` if the timeout expires before.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the reason if the watcher has ended.
+    pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<MemberList>, WatchEnd> {
+        self.pull_timeout(timeout)
+    }
+
+    /// Returns the steps that wait for a list with a version above `seen`, and retry after errors.
+    fn list_after(store: &Store, seen: Index) -> StepsLeft<MemberList> {
+        let store = store.clone();
+        StepsLeft::new(async move {
+            let mut retry = LoopMonitor::of_reader(&store, "watcher of members".to_owned()).retry();
+            loop {
+                match changed_list(&store, seen).await {
+                    Ok(list) => return Ok(list),
+                    Err(error) => retry.pause_after(error).await?,
+                }
+            }
+        })
     }
 }
+
+impl Pull for MemberWatcher {
+    type Item = MemberList;
+
+    fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<MemberList> {
+        match self.next_list.poll(&mut Context::from_waker(waker.unwrap_or(Waker::noop()))) {
+            Poll::Ready(Ok(list)) => {
+                self.next_list = Self::list_after(&self.store, list.version);
+                PullResult::Item(list)
+            }
+            Poll::Ready(Err(error)) => PullResult::End(end_after_error(&self.store, error)),
+            Poll::Pending => PullResult::Pending,
+        }
+    }
+
+    fn store(&self) -> &Store {
+        &self.store
+    }
+
+    fn end_state(&mut self) -> &mut WatchEndState {
+        &mut self.end_state
+    }
+}
+
+impl_stream!(MemberWatcher, MemberList);
 
 impl fmt::Debug for MemberWatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemberWatcher").finish_non_exhaustive()
     }
+}
+
+/// Creates a call that waits until this member has a list with a version above `seen`.
+pub(super) fn changed_list(store: &Store, seen: Index) -> Call<MemberList> {
+    let changed = Call::new(store, async move |context| {
+        context.store.start(Request::MembersChanged(seen), Duration::MAX)?.await?;
+        local_list(&context).await
+    });
+    changed.waits_until("the members changed")
 }
 
 /// Requests a membership change, and returns the id of the affected member.

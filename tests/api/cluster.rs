@@ -249,13 +249,13 @@ pub(crate) fn succeed<T>(call: impl Fn() -> Call<T>) -> T {
 /// Waits until the list of a node meets a condition, and returns it.
 #[track_caller]
 pub(crate) fn wait_for_list(node: &Node, is_wanted: impl Fn(&MemberList) -> bool) -> MemberList {
-    let changes = node.members().watch();
+    let mut changes = node.members().watch();
     let mut last = None;
     loop {
-        match changes.next().timeout(TIMEOUT).wait() {
-            Ok(list) if is_wanted(&list) => return list,
-            Ok(list) => last = Some(list),
-            Err(error) => panic!("{error}: {last:#?} {:#?}", node.status()),
+        match changes.next_timeout(TIMEOUT) {
+            Ok(Some(list)) if is_wanted(&list) => return list,
+            Ok(Some(list)) => last = Some(list),
+            other => panic!("{other:?}: {last:#?} {:#?}", node.status()),
         }
     }
 }

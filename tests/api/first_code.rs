@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use futures_util::{StreamExt, TryStreamExt};
 use quorate::txn::{IntoOperand, IntoOps, Operand, Txn};
 use quorate::{Access, Compare, ErrorKind, Op, Store};
 
@@ -151,5 +152,21 @@ async fn a_transaction_is_an_operation_with_the_limits_of_its_handle(
     let mut polled = create();
     (&mut polled).await?;
     assert_eq!(refusal(polled).await, ErrorKind::Invalid);
+    Ok(())
+}
+
+/// `MEM-27`
+#[tokio::test]
+async fn a_watcher_of_the_members_is_a_stream() -> anyhow::Result<()> {
+    let (cluster, _) = Via::Node.open_single();
+    let members = cluster.node(0)?.members();
+    assert_eq!(members.watch().into_iter().next().unwrap()?.members.len(), 1);
+
+    let mut sizes = members.watch().map_ok(|list| list.members.len());
+    assert_eq!(sizes.try_next().await?, Some(1));
+    members.invite_learner("new", "new:1").await?;
+    while sizes.try_next().await?.unwrap() < 2 {}
+    cluster.stop(0).await?;
+    assert!(sizes.collect::<Vec<_>>().await.last().unwrap().is_err());
     Ok(())
 }

@@ -158,10 +158,10 @@ fn handles_stay_valid_across_a_healing() {
     let store = cluster.store_at(2);
     let members = cluster.at(2).members();
     let mut watcher = store.watch("k").start().unwrap();
-    let changes = members.watch();
+    let mut changes = members.watch();
     let session = store.session(TIMEOUT * 10).wait().unwrap();
     let mut written = vec![store.put("k", "before").wait().unwrap().header.revision];
-    changes.next().wait().unwrap();
+    changes.next().wait().unwrap().unwrap();
 
     cluster.network().set_outage("m2:1", Outage::Total);
     cluster.wait_until("member 2 is silent", || {
@@ -179,7 +179,7 @@ fn handles_stay_valid_across_a_healing() {
     let list = cluster.settle(3);
     assert_eq!((list.get(old), list.named("m2").unwrap().id), (None, after.member));
     assert_eq!(summary(&members.list().wait().unwrap()), summary(&list));
-    assert_eq!(summary(&changes.next().wait().unwrap()), summary(&list));
+    assert_eq!(summary(&changes.next().wait().unwrap().unwrap()), summary(&list));
     let mut seen = Vec::new();
     while seen.len() < written.len() {
         let batch = watcher.next_timeout(TIMEOUT).unwrap().unwrap();

@@ -97,7 +97,7 @@ fn a_copy_from_the_latest_boot_heals_once_and_then_halts() {
         store.hash().wait().unwrap_err(),
         members.list().wait().unwrap_err(),
         members.list_local().wait().unwrap_err(),
-        members.watch().next().wait().unwrap_err(),
+        members.watch().next().wait().unwrap().unwrap_err().into(),
         members.remove(id).wait().unwrap_err(),
         node.backup(cluster.path("backup")).wait().unwrap_err(),
         node.close(TIMEOUT).wait().unwrap_err(),

@@ -196,28 +196,29 @@ fn a_watcher_returns_each_newer_list() {
     let cluster = bootstrap(1);
     let members = cluster.at(0).members();
     let store = cluster.store_at(0);
-    let changes = members.watch();
-    let first = changes.next().wait().unwrap();
+    let mut changes = members.watch();
+    let first = changes.next().wait().unwrap().unwrap();
     assert_eq!(summary(&first), summary(&cluster.list()));
     store.put("k", "v").wait().unwrap();
-    assert_eq!(changes.next().timeout(SOON).wait().unwrap_err().kind(), ErrorKind::Timeout);
+    assert_eq!(changes.next_timeout(SOON).unwrap(), None);
 
     // The call that has timed out has not consumed the next list.
     let second = thread::scope(|scope| {
-        let waiting = scope.spawn(|| futures_executor::block_on(changes.next()).unwrap());
+        let waiting = scope.spawn(|| futures_executor::block_on(changes.next()).unwrap().unwrap());
         succeed(|| members.invite("m1", "m1:1"));
         waiting.join().unwrap()
     });
     assert!(second.version > first.version && second.named("m1").is_some());
     succeed(|| members.invite("m2", "m2:1"));
     succeed(|| members.remove(second.named("m1").unwrap().id));
-    assert_eq!(summary(&changes.next().wait().unwrap()), summary(&cluster.list()));
+    assert_eq!(summary(&changes.next().wait().unwrap().unwrap()), summary(&cluster.list()));
 
     thread::scope(|scope| {
         let waiting = scope.spawn(|| changes.next().wait());
         cluster.crash(0).wait().unwrap();
-        assert_eq!(waiting.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
+        assert!(matches!(waiting.join().unwrap(), Some(Err(quorate::watch::WatchEnd::Closed))));
     });
+    assert!(changes.next().wait().is_none());
 }
 
 /// `MEM-19`, `MEM-25`, `WAT-38`

@@ -89,9 +89,11 @@ pub(crate) fn warnings(cluster: &LocalCluster, member: usize, text: &str) -> usi
 /// Waits until a node halts, and returns the error of its calls.
 #[track_caller]
 pub(crate) fn wait_for_halt(node: &Node) -> Error {
-    let changes = node.members().watch();
+    let mut changes = node.members().watch();
     loop {
-        if let Err(error) = changes.next().timeout(TIMEOUT).wait() {
+        let next = changes.next_timeout(TIMEOUT).transpose();
+        if let Err(end) = next.unwrap_or_else(|| panic!("no halt: {:#?}", node.status())) {
+            let error = Error::from(end);
             assert_eq!(error.kind(), ErrorKind::Halted, "{error}: {:#?}", node.status());
             return error;
         }

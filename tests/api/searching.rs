@@ -37,7 +37,7 @@ fn calls_that_start_during_the_search_complete_after_it() {
     let node = cluster.at(1);
     let store = cluster.store_at(1);
     let id = node.id();
-    let changes = node.members().watch();
+    let mut changes = node.members().watch();
     let mut watcher = store.watch("k").start().unwrap();
     let early = cluster.store_at(0).put("k", "early").wait().unwrap().header;
     let put = begin(store.put("k", "late"));
@@ -54,7 +54,7 @@ fn calls_that_start_during_the_search_complete_after_it() {
     let session = block_on(session).unwrap();
     drop(store.lock("l").acquire().session(&session).wait().unwrap());
     block_on(ready).unwrap();
-    assert!(block_on(list).unwrap().named("m0").is_some());
+    assert!(block_on(list).unwrap().unwrap().named("m0").is_some());
     let mut revisions = Vec::new();
     while revisions.len() < 2 {
         let batch = watcher.next_timeout(TIMEOUT).unwrap().unwrap();

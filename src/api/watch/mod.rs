@@ -38,6 +38,7 @@ pub(crate) use self::pull::{Pull, PullResult, WatchEndState, impl_stream};
 pub(crate) use self::reflector::{RangeContents, RangeUpdate, Reflector, UnreadableKey};
 pub use self::set::{WatchSet, WatchUpdate};
 pub use self::watcher::Watcher;
+pub(crate) use self::watcher::end_after_error;
 
 use super::call::MethodCall;
 use super::read_query::Read;

@@ -124,7 +124,7 @@ pub struct WatchEndState {
 }
 
 /// A future for the next item of a [`Watcher`](crate::watch::Watcher), a
-/// [`WatchSet`](crate::watch::WatchSet) or an [`Observer`](crate::election::Observer).
+/// [`WatchSet`](crate::watch::WatchSet), or another stream of this crate.
 ///
 /// It returns `None` after the end. Dropping it loses no item.
 ///
@@ -165,7 +165,7 @@ impl<P: Pull> Future for Next<'_, P> {
 }
 
 /// A blocking iterator over the items of a [`Watcher`](crate::watch::Watcher), a
-/// [`WatchSet`](crate::watch::WatchSet) or an [`Observer`](crate::election::Observer).
+/// [`WatchSet`](crate::watch::WatchSet), or another stream of this crate.
 #[derive(Debug)]
 pub struct WatchIter<P: Pull> {
     pub(crate) source: P,

@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::pull::{Pull, PullResult, WatchEndState};
-use super::watcher::end_after_shutdown;
+use super::watcher::end_after_error;
 use super::{Listing, Watch, WatchBatch, WatchEnd, Watcher};
 use crate::api::Store;
 use crate::api::call::{CallContext, StepsLeft, unexpected_response};
@@ -252,10 +252,7 @@ impl Pull for Reflector {
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<RangeUpdate> {
         self.advance(waker).unwrap_or_else(|error| {
             self.phase = Phase::Outdated;
-            PullResult::End(match self.store().check_open() {
-                Ok(()) => WatchEnd::Failed(error),
-                Err(_) => end_after_shutdown(self.store()),
-            })
+            PullResult::End(end_after_error(self.store(), error))
         })
     }
 

@@ -8,7 +8,7 @@ use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream}
 use super::{Watch, WatchBatch, WatchCompacted, WatchEnd};
 use crate::api::{Scope, Store};
 use crate::base::ids::{Revision, WatchId};
-use crate::error::ErrorKind;
+use crate::error::{Error, ErrorKind};
 use crate::mvcc::watch::{CursorOutput, EventCursor, WatchCanceller};
 use crate::mvcc::{Event, KeyValue, Query, RangePage};
 
@@ -222,6 +222,11 @@ pub(super) fn convert_output(
 pub(super) fn end_after_shutdown(store: &Store) -> WatchEnd {
     let error = store.shutdown_error();
     if error.kind() == ErrorKind::Halted { WatchEnd::Halted(error) } else { WatchEnd::Closed }
+}
+
+/// Returns the `WatchEnd` that a stream reports after an error that ends loops.
+pub(crate) fn end_after_error(store: &Store, error: Error) -> WatchEnd {
+    if store.check_open().is_ok() { WatchEnd::Failed(error) } else { end_after_shutdown(store) }
 }
 
 impl fmt::Debug for Watcher {

@@ -111,8 +111,11 @@ impl LoadCluster {
                 && member.version.is_some()
         };
         for node in &self.nodes {
-            let changes = node.members().watch();
-            let next = || changes.next().timeout(ELECTION_TIMEOUT).wait();
+            let mut changes = node.members().watch();
+            let mut next = || {
+                let late = || quorate::Error::new(quorate::ErrorKind::Timeout, "no member joins");
+                changes.next_timeout(ELECTION_TIMEOUT)?.ok_or_else(late)
+            };
             while next()?.members.iter().filter(has_joined).count() < self.members() {}
             node.wait_ready(ELECTION_TIMEOUT).wait()?;
         }

@@ -103,9 +103,9 @@ async fn a_learner_moves_is_promoted_leads_and_the_bootstrap_node_leaves() {
     let b = a.start_invited(|config| config).await;
     b.node.wait_ready(PATIENCE).await.unwrap();
     let id = b.node.id();
-    let changes = a.node.members().watch();
+    let mut changes = a.node.members().watch();
     loop {
-        let list = changes.next().timeout(PATIENCE).await.unwrap();
+        let list = tokio::time::timeout(PATIENCE, changes.next()).await.unwrap().unwrap().unwrap();
         if list.get(id).unwrap().role != MemberRole::Invited {
             break;
         }

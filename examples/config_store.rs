@@ -58,7 +58,7 @@ fn replace(
     new: &Settings,
 ) -> Result<Replacement, BoxError> {
     let unchanged = Compare::mod_revision("db").equals(seen.kv.mod_revision());
-    let put = Op::put("db", Json::encode(new)?);
+    let put = Op::put("db", Json.encode(new)?);
     let txn = service.store().txn().when(unchanged).then(put).or_else(Op::get("db"));
     let done = txn.wait()?;
     if done.succeeded() {
@@ -76,9 +76,9 @@ fn add_worker(service: &TypedStore<Settings>) -> Result<(), BoxError> {
         let Some(stored) = tx.get("db").await? else {
             return Ok(Err("there are no settings".into()));
         };
-        let changed = Json::decode(&stored).and_then(|mut settings: Settings| {
+        let changed = Json.decode(&stored).and_then(|mut settings: Settings| {
             settings.workers += 1;
-            Json::encode(&settings)
+            Json.encode(&settings)
         });
         // A codec error ends the transaction without a write and without a retry.
         match changed {
@@ -115,7 +115,7 @@ fn main() -> Result<(), BoxError> {
     let mut moves = Vec::new();
     for (name, service) in [("billing", &billing), ("search", &search)] {
         let moved = Settings { host: "db-2".into(), ..current(service)?.value };
-        moves.push(Op::put(format!("{name}/db"), Json::encode(&moved)?));
+        moves.push(Op::put(format!("{name}/db"), Json.encode(&moved)?));
     }
     let moved = root.txn().then(moves).wait()?.header.revision;
     assert_eq!(current(&billing)?.kv.mod_revision(), moved);

@@ -133,15 +133,18 @@ impl Store {
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
-        crate::typed::TypedStore::new(self.clone())
+        self.typed_with(crate::typed::Json)
     }
 
-    /// Returns a handle whose values have the type `T`, encoded by `C`: see
+    /// Returns a handle whose values have the type `T`, encoded by `codec`: see
     /// [`Codec`](crate::typed::Codec).
     #[cfg(feature = "serde")]
     #[must_use]
-    pub fn typed_with<T, C: crate::typed::Codec<T>>(&self) -> crate::typed::TypedStore<T, C> {
-        crate::typed::TypedStore::new(self.clone())
+    pub fn typed_with<T, C: crate::typed::Codec<T>>(
+        &self,
+        codec: C,
+    ) -> crate::typed::TypedStore<T, C> {
+        crate::typed::TypedStore::new(self.clone(), codec)
     }
 
     /// Writes `value` under `key`: see [`Put`].

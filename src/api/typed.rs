@@ -15,6 +15,7 @@ mod watch;
 use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -37,8 +38,8 @@ pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The conversion between values of type `T` and bytes.
 ///
-/// A codec has no state. The same bytes must have the same meaning on every member, and in every
-/// version of the program that reads them.
+/// A codec can have state, such as a key for encryption. The same bytes must have the same meaning
+/// on every member, and in every version of the program that reads them.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -49,27 +50,27 @@ pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
 /// struct BigEndian;
 ///
 /// impl Codec<u64> for BigEndian {
-///     fn encode(value: &u64) -> Result<Vec<u8>, CodecError> {
+///     fn encode(&self, value: &u64) -> Result<Vec<u8>, CodecError> {
 ///         Ok(value.to_be_bytes().to_vec())
 ///     }
 ///
-///     fn decode(bytes: &[u8]) -> Result<u64, CodecError> {
+///     fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
 ///         Ok(u64::from_be_bytes(bytes.try_into()?))
 ///     }
 /// }
 ///
-/// store.typed_with::<u64, BigEndian>().put("visits", 1).await?;
+/// store.typed_with(BigEndian).put("visits", 1).await?;
 /// assert_eq!(store.get("visits").await?.kv.unwrap().value(), [0, 0, 0, 0, 0, 0, 0, 1]);
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
-pub trait Codec<T> {
+pub trait Codec<T>: Send + Sync + 'static {
     /// Encodes a value.
     ///
     /// # Errors
     ///
     /// Returns an error if the value cannot be encoded. The put then fails with
     /// [`is_invalid`](crate::Error::is_invalid).
-    fn encode(value: &T) -> Result<Vec<u8>, CodecError>;
+    fn encode(&self, value: &T) -> Result<Vec<u8>, CodecError>;
 
     /// Decodes bytes, which may have been written by any program.
     ///
@@ -77,7 +78,7 @@ pub trait Codec<T> {
     ///
     /// Returns an error if the bytes are not a valid value. The read then fails with
     /// [`Undecodable`](ErrorKind::Undecodable).
-    fn decode(bytes: &[u8]) -> Result<T, CodecError>;
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
 }
 
 /// The codec for JSON, which people and other programs can read.
@@ -85,11 +86,11 @@ pub trait Codec<T> {
 /// A number comes back with the same bits. The codec refuses a value that contains a NaN or an
 /// infinity, and any value that it could not decode again. JSON has only one `null`, so
 /// `Some(None)` and `Some(())` come back as `None`.
-#[derive(Clone, Copy, Debug)]
-pub enum Json {}
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Json;
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
-    fn encode(value: &T) -> Result<Vec<u8>, CodecError> {
+    fn encode(&self, value: &T) -> Result<Vec<u8>, CodecError> {
         finite::check_finite(value)?;
         let bytes = serde_json::to_vec(value)?;
         // The parser has limits that the writer lacks, such as a depth of 128.
@@ -97,7 +98,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
         Ok(bytes)
     }
 
-    fn decode(bytes: &[u8]) -> Result<T, CodecError> {
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         Ok(serde_json::from_slice(bytes)?)
     }
 }
@@ -142,7 +143,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// ```
 pub struct TypedStore<T, C = Json> {
     store: Store,
-    codec: PhantomData<fn() -> (T, C)>,
+    codec: Arc<C>,
+    values: PhantomData<fn() -> T>,
 }
 
 /// A key with its decoded value.
@@ -226,8 +228,8 @@ impl<T> IntoIterator for TypedRangeResponse<T> {
 }
 
 impl<T, C: Codec<T>> TypedStore<T, C> {
-    pub(crate) fn new(store: Store) -> Self {
-        Self { store, codec: PhantomData }
+    pub(crate) fn new(store: Store, codec: C) -> Self {
+        Self { store, codec: Arc::new(codec), values: PhantomData }
     }
 
     /// Writes an owned or borrowed `value` under `key`: see [`Put`].
@@ -243,7 +245,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Reads `key` and decodes its value. Returns `None` if the key does not exist.
     pub fn get(&self, key: impl IntoBytes) -> TypedRead<Get, Option<Typed<T>>> {
-        TypedRead::new(self.store.get(key), decode_get::<T, C>)
+        TypedRead::new(self.store.get(key), &self.codec, |codec, got| decode_get(&**codec, got))
     }
 
     /// Reads the keys of `range` and decodes their values.
@@ -251,7 +253,8 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// A value that cannot be decoded is a [`DecodeError`] in the response, and hides no other key.
     /// Use an untyped read for [`keys_only`](RangeRead::keys_only), which has no values to decode.
     pub fn range(&self, range: impl Into<KeyRange>) -> TypedRead<RangeRead, TypedRangeResponse<T>> {
-        TypedRead::new(self.store.range(range).skip_reserved(), decode_range::<T, C>)
+        let read = self.store.range(range).skip_reserved();
+        TypedRead::new(read, &self.codec, |codec, response| decode_range(&**codec, response))
     }
 
     /// Deletes a key, or the keys of a range: see [`Delete`].
@@ -261,14 +264,16 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Watches a key or a range: see [`TypedWatch`].
     pub fn watch(&self, range: impl Into<KeyRange>) -> TypedWatch<T, C> {
-        TypedWatch::new(self.store.watch(range).skip_reserved())
+        TypedWatch::new(self.store.watch(range).skip_reserved(), self.shared_codec())
     }
 
     /// Creates a copy of a range that stays up to date: see [`TypedCache`].
     pub fn cache(&self, range: impl Into<KeyRange>) -> TypedRead<CacheBuilder, TypedCache<T, C>> {
         let range = range.into();
         let cache = self.store.cache_of(self.store.watch(range.clone()).skip_reserved(), range);
-        TypedRead::new(cache, |cache| cache.map(TypedCache::new))
+        TypedRead::new(cache, &self.codec, |codec, cache| {
+            Ok(TypedCache::new(cache?, Arc::clone(codec)))
+        })
     }
 
     /// Encodes a value, for example for an untyped request.
@@ -293,7 +298,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     ///
     /// [`is_invalid`](crate::Error::is_invalid) if the codec cannot encode the value.
     pub fn encode(&self, value: &T) -> Result<Bytes> {
-        encode::<T, C>(value)
+        encode(self.codec(), value)
     }
 
     /// Decodes a key-value pair from the response to an untyped request.
@@ -314,57 +319,73 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn decode(&self, kv: KeyValue) -> Result<Typed<T>> {
-        decode::<T, C>(kv)
+        decode(self.codec(), kv)
     }
 
     /// Returns the untyped handle.
     pub fn store(&self) -> &Store {
         &self.store
     }
+
+    /// Returns the codec, for example for a [transaction](crate::txn::Transaction::typed_with).
+    pub fn codec(&self) -> &C {
+        &self.codec
+    }
+
+    pub(crate) fn shared_codec(&self) -> Arc<C> {
+        Arc::clone(&self.codec)
+    }
 }
 
-pub(crate) fn encode<T, C: Codec<T>>(value: &T) -> Result<Bytes> {
-    let encoded = C::encode(value).map(Bytes::from);
+pub(crate) fn encode<T>(codec: &impl Codec<T>, value: &T) -> Result<Bytes> {
+    let encoded = codec.encode(value).map(Bytes::from);
     encoded.map_err(|cause| Error::invalid("cannot encode the value").because(cause))
 }
 
 /// Decodes a value. `what` names it in the error.
-pub(crate) fn decode_value<T, C: Codec<T>>(bytes: &[u8], what: fmt::Arguments<'_>) -> Result<T> {
-    C::decode(bytes).map_err(|cause| {
+pub(crate) fn decode_value<T>(
+    codec: &impl Codec<T>,
+    bytes: &[u8],
+    what: fmt::Arguments<'_>,
+) -> Result<T> {
+    codec.decode(bytes).map_err(|cause| {
         Error::new(ErrorKind::Undecodable, format!("cannot decode {what}")).because(cause)
     })
 }
 
-fn decode<T, C: Codec<T>>(kv: KeyValue) -> Result<Typed<T>> {
-    Ok(decode_item::<T, C>(kv)?)
+fn decode<T>(codec: &impl Codec<T>, kv: KeyValue) -> Result<Typed<T>> {
+    Ok(decode_item(codec, kv)?)
 }
 
-fn decode_item<T, C: Codec<T>>(kv: KeyValue) -> Result<Typed<T>, DecodeError> {
-    match decode_kv::<T, C>(&kv) {
+fn decode_item<T>(codec: &impl Codec<T>, kv: KeyValue) -> Result<Typed<T>, DecodeError> {
+    match decode_kv(codec, &kv) {
         Ok(value) => Ok(Typed { value, kv }),
         Err(error) => Err(DecodeError { kv, error }),
     }
 }
 
-fn decode_kv<T, C: Codec<T>>(kv: &KeyValue) -> Result<T> {
+fn decode_kv<T>(codec: &impl Codec<T>, kv: &KeyValue) -> Result<T> {
     let key = kv.key().escape_ascii();
     let revision = kv.mod_revision();
-    decode_value::<T, C>(kv.value(), format_args!("the value of \"{key}\" at revision {revision}"))
+    decode_value(codec, kv.value(), format_args!("the value of \"{key}\" at revision {revision}"))
 }
 
-fn decode_get<T, C: Codec<T>>(response: Result<GetResponse>) -> Result<Option<Typed<T>>> {
-    response?.kv.map(decode::<T, C>).transpose()
+fn decode_get<T>(codec: &impl Codec<T>, response: Result<GetResponse>) -> Result<Option<Typed<T>>> {
+    response?.kv.map(|kv| decode(codec, kv)).transpose()
 }
 
-fn decode_range<T, C: Codec<T>>(response: Result<RangeResponse>) -> Result<TypedRangeResponse<T>> {
+fn decode_range<T>(
+    codec: &impl Codec<T>,
+    response: Result<RangeResponse>,
+) -> Result<TypedRangeResponse<T>> {
     let RangeResponse { header, kvs, more, count } = response?;
-    let kvs = kvs.into_iter().map(decode_item::<T, C>).collect();
+    let kvs = kvs.into_iter().map(|kv| decode_item(codec, kv)).collect();
     Ok(TypedRangeResponse { header, kvs, more, count })
 }
 
 impl<T, C> Clone for TypedStore<T, C> {
     fn clone(&self) -> Self {
-        Self { store: self.store.clone(), codec: PhantomData }
+        Self { store: self.store.clone(), codec: Arc::clone(&self.codec), values: PhantomData }
     }
 }
 

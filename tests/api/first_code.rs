@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::{StreamExt, TryStreamExt};
 use quorate::txn::{IntoOperand, IntoOps, Operand, Txn};
+use quorate::typed::{Codec, CodecError, TypedStore};
 use quorate::{Access, Compare, ErrorKind, Op, Store};
 
 use super::cluster::TIMEOUT;
@@ -15,6 +16,7 @@ test_both! {
     a_key_has_a_lease_or_none,
     a_condition_takes_plain_numbers,
     a_transaction_is_an_operation_with_the_limits_of_its_handle,
+    a_codec_holds_a_key,
 }
 
 /// `TXN-20`
@@ -168,5 +170,57 @@ async fn a_watcher_of_the_members_is_a_stream() -> anyhow::Result<()> {
     while sizes.try_next().await?.unwrap() < 2 {}
     cluster.stop(0).await?;
     assert!(sizes.collect::<Vec<_>>().await.last().unwrap().is_err());
+    Ok(())
+}
+
+/// Stands for a cipher. It is not `Clone`, as is usual for a secret.
+struct Xor(u8);
+
+impl Codec<u8> for Xor {
+    fn encode(&self, value: &u8) -> Result<Vec<u8>, CodecError> {
+        Ok(vec![value ^ self.0])
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u8, CodecError> {
+        Ok(bytes.first().ok_or("empty")? ^ self.0)
+    }
+}
+
+async fn a_codec_holds_a_key(via: Via) -> anyhow::Result<()> {
+    async fn read<T, C: Codec<T>>(values: &TypedStore<T, C>) -> quorate::Result<T> {
+        Ok(values.get("k").await?.unwrap().value)
+    }
+
+    let (_cluster, store) = via.open_single();
+    let secrets = store.scoped("s/").typed_with(Xor(0xf0));
+    secrets.put("k", 1).await?;
+    assert_eq!(store.get("s/k").await?.kv.unwrap().value(), [0xf1]);
+    assert_eq!(read(&secrets.clone()).await?, 1);
+    assert_eq!(read(&secrets.store().typed_with(Xor(0xf1))).await?, 0);
+    assert_eq!(secrets.range(..).await?.kvs.remove(0)?.value, 1);
+    let cache = secrets.cache(..).await?;
+    assert_eq!((cache.get("k")?.unwrap().value, cache.range(..)?.remove(0)?.value), (1, 1));
+    let (sender, changes) = std::sync::mpsc::channel();
+    let _subscription = cache.on_change(move |_, value| drop(sender.send(value)))?;
+    let mut listing = secrets.watch(..).prev_values().list().await?;
+    assert_eq!(listing.kvs.remove(0)?.value, 1);
+
+    let shared = secrets.clone();
+    let add = secrets.store().transact(async move |tx| {
+        let mut values = tx.typed_with(shared.codec());
+        let value = values.get("k").await?.unwrap();
+        values.put("k", value + 1)
+    });
+    tokio::spawn(add).await??;
+    let event = listing.watcher.next().await.unwrap()?.events().remove(0);
+    assert_eq!((event.prev_value()?, event.value()?), (Some(1), Some(2)));
+    cache.wait_for(event.kv().mod_revision()).await?;
+    while changes.try_recv()??.unwrap().value != 2 {}
+
+    let jobs = secrets.queue("q");
+    jobs.enqueue(3).id("1").await?;
+    assert_eq!(*jobs.untyped().value("1").await?.unwrap(), [0xf3]);
+    assert_eq!(jobs.value("1").await?, Some(3));
+    assert_eq!(*jobs.claim().await?.value(), 3);
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use super::{Codec, DecodeError, Json, Typed, decode, decode_item};
 use crate::api::{Cache, CacheChange, CacheSubscription};
@@ -28,12 +29,13 @@ use crate::mvcc::KeyRange;
 /// ```
 pub struct TypedCache<T, C = Json> {
     cache: Cache,
-    codec: PhantomData<fn() -> (T, C)>,
+    codec: Arc<C>,
+    values: PhantomData<fn() -> T>,
 }
 
 impl<T, C: Codec<T>> TypedCache<T, C> {
-    pub(super) fn new(cache: Cache) -> Self {
-        Self { cache, codec: PhantomData }
+    pub(super) fn new(cache: Cache, codec: Arc<C>) -> Self {
+        Self { cache, codec, values: PhantomData }
     }
 
     /// Returns a key and its decoded value, or `None` if the key does not exist.
@@ -42,7 +44,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Cache::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Typed<T>>> {
-        self.cache.get(key)?.map(decode::<T, C>).transpose()
+        self.cache.get(key)?.map(|kv| decode(&*self.codec, kv)).transpose()
     }
 
     /// Returns the keys of `range` with their decoded values, in ascending order.
@@ -51,7 +53,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// The errors of [`Cache::range`]. A value that cannot be decoded is an error only in its item.
     pub fn range(&self, range: impl Into<KeyRange>) -> Result<Vec<Result<Typed<T>, DecodeError>>> {
-        Ok(self.cache.range(range)?.into_iter().map(decode_item::<T, C>).collect())
+        Ok(self.cache.range(range)?.into_iter().map(|kv| decode_item(&*self.codec, kv)).collect())
     }
 
     /// Adds a function that is called for every change, like [`Cache::on_change`].
@@ -67,10 +69,12 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ) -> Result<CacheSubscription>
     where
         T: 'static,
-        C: 'static,
     {
+        let codec = Arc::clone(&self.codec);
         self.cache.on_change(move |_, change| match change {
-            CacheChange::Put { kv, .. } => callback(kv.key(), decode::<T, C>(kv.clone()).map(Some)),
+            CacheChange::Put { kv, .. } => {
+                callback(kv.key(), decode(&*codec, kv.clone()).map(Some));
+            }
             CacheChange::Delete { prev, .. } => callback(prev.key(), Ok(None)),
         })
     }
@@ -86,7 +90,7 @@ impl<T, C> Deref for TypedCache<T, C> {
 
 impl<T, C> Clone for TypedCache<T, C> {
     fn clone(&self) -> Self {
-        Self { cache: self.cache.clone(), codec: PhantomData }
+        Self { cache: self.cache.clone(), codec: Arc::clone(&self.codec), values: PhantomData }
     }
 }
 

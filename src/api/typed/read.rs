@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -39,12 +40,19 @@ use crate::mvcc::{Order, SortBy};
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct TypedRead<R: Future, V> {
     read: R,
-    decode: fn(R::Output) -> Result<V>,
+    decode: DecodeResponse<R::Output, V>,
 }
 
+type DecodeResponse<Response, V> = Box<dyn Fn(Response) -> Result<V> + Send + Sync>;
+
 impl<R: Future, V> TypedRead<R, V> {
-    pub(super) fn new(read: R, decode: fn(R::Output) -> Result<V>) -> Self {
-        Self { read, decode }
+    pub(super) fn new<C: Send + Sync + 'static>(
+        read: R,
+        codec: &Arc<C>,
+        decode: impl Fn(&Arc<C>, R::Output) -> Result<V> + Send + Sync + 'static,
+    ) -> Self {
+        let codec = Arc::clone(codec);
+        Self { read, decode: Box::new(move |response| decode(&codec, response)) }
     }
 }
 

@@ -102,20 +102,20 @@ fn an_encoding_error_is_returned_before_a_request_is_sent() {
 
 #[test]
 fn a_custom_codec_can_be_used() {
-    enum BigEndian {}
+    struct BigEndian;
 
     impl Codec<u32> for BigEndian {
-        fn encode(value: &u32) -> Result<Vec<u8>, CodecError> {
+        fn encode(&self, value: &u32) -> Result<Vec<u8>, CodecError> {
             Ok(value.to_be_bytes().to_vec())
         }
 
-        fn decode(bytes: &[u8]) -> Result<u32, CodecError> {
+        fn decode(&self, bytes: &[u8]) -> Result<u32, CodecError> {
             Ok(u32::from_be_bytes(bytes.try_into()?))
         }
     }
 
     let store = store();
-    let counters = store.typed_with::<u32, BigEndian>();
+    let counters = store.typed_with(BigEndian);
     counters.put("n", 258).wait().unwrap();
     assert_eq!(store.get("n").wait().unwrap().kv.unwrap().value(), [0, 0, 1, 2]);
     assert_eq!(counters.clone().get("n").wait().unwrap().unwrap().value, 258);
@@ -134,17 +134,17 @@ fn typed_handles_and_requests_are_send_and_static() {
     movable(&jobs.get("a"));
     movable(&jobs.range(..));
     // A handle contains no value, so it is `Send` even if the values are not.
-    shared(&store().typed_with::<std::rc::Rc<u8>, RcCodec>());
+    shared(&store().typed_with(RcCodec));
 }
 
-enum RcCodec {}
+struct RcCodec;
 
 impl Codec<std::rc::Rc<u8>> for RcCodec {
-    fn encode(value: &std::rc::Rc<u8>) -> Result<Vec<u8>, CodecError> {
+    fn encode(&self, value: &std::rc::Rc<u8>) -> Result<Vec<u8>, CodecError> {
         Ok(vec![**value])
     }
 
-    fn decode(bytes: &[u8]) -> Result<std::rc::Rc<u8>, CodecError> {
+    fn decode(&self, bytes: &[u8]) -> Result<std::rc::Rc<u8>, CodecError> {
         bytes.first().copied().map(std::rc::Rc::new).ok_or_else(|| "empty".into())
     }
 }

@@ -30,7 +30,8 @@ use crate::mvcc::{IntoBytes, KeyRange};
 /// ```
 pub struct TypedTransaction<'t, T, C = Json> {
     tx: &'t mut Transaction,
-    codec: PhantomData<fn() -> (T, C)>,
+    codec: &'t C,
+    values: PhantomData<fn() -> T>,
 }
 
 impl Transaction {
@@ -39,12 +40,17 @@ impl Transaction {
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
-        self.typed_with()
+        self.typed_with(&Json)
     }
 
-    /// Returns a view of this transaction whose values have the type `T`, encoded by `C`.
-    pub fn typed_with<T, C: Codec<T>>(&mut self) -> TypedTransaction<'_, T, C> {
-        TypedTransaction { tx: self, codec: PhantomData }
+    /// Returns a view of this transaction whose values have the type `T`, encoded by `codec`.
+    ///
+    /// The view borrows the codec, because the function of a transaction can run several times.
+    pub fn typed_with<'t, T, C: Codec<T>>(
+        &'t mut self,
+        codec: &'t C,
+    ) -> TypedTransaction<'t, T, C> {
+        TypedTransaction { tx: self, codec, values: PhantomData }
     }
 }
 
@@ -56,7 +62,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Transaction::get`].
     pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<T>> {
         let key = key.into_bytes();
-        self.tx.get(key.clone()).await?.map(|value| Self::decode(&key, &value)).transpose()
+        self.tx.get(key.clone()).await?.map(|value| self.decode(&key, &value)).transpose()
     }
 
     /// Returns the keys and decoded values of a range, in order. Skips
@@ -68,7 +74,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// item, of the kind [`Undecodable`](crate::ErrorKind::Undecodable).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Result<T>)>> {
         let pairs = self.tx.read_range(range.into(), true).await?.into_iter();
-        Ok(pairs.map(|(key, value)| (key.clone(), Self::decode(&key, &value))).collect())
+        Ok(pairs.map(|(key, value)| (key.clone(), self.decode(&key, &value))).collect())
     }
 
     /// Writes a key when the transaction commits.
@@ -77,7 +83,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     ///
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key, or if the codec fails.
     pub fn put(&mut self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
-        self.tx.put(key, encode::<T, C>(value.borrow())?)
+        self.tx.put(key, encode(self.codec, value.borrow())?)
     }
 
     /// Like [`put`](Self::put), but attaches the key to a lease.
@@ -91,7 +97,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
         value: impl Borrow<T>,
         lease: LeaseId,
     ) -> Result<()> {
-        self.tx.put_leased(key, encode::<T, C>(value.borrow())?, lease)
+        self.tx.put_leased(key, encode(self.codec, value.borrow())?, lease)
     }
 
     /// Like [`put`](Self::put), but the key must exist, and keeps its lease.
@@ -104,12 +110,12 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
         key: impl IntoBytes,
         value: impl Borrow<T>,
     ) -> Result<()> {
-        let value = encode::<T, C>(value.borrow())?;
+        let value = encode(self.codec, value.borrow())?;
         self.tx.put_keeping_lease(key, value).await
     }
 
-    fn decode(key: &[u8], value: &[u8]) -> Result<T> {
-        decode_value::<T, C>(value, format_args!("the value of \"{}\"", key.escape_ascii()))
+    fn decode(&self, key: &[u8], value: &[u8]) -> Result<T> {
+        decode_value(self.codec, value, format_args!("the value of \"{}\"", key.escape_ascii()))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::base::ids::{Revision, WatchId};
 use crate::error::Result;
 use crate::mvcc::{Event, EventKind, KeyValue};
 
-type DecodeFn<T> = fn(&KeyValue) -> Result<T>;
+type DecodeFn<T> = Arc<dyn Fn(&KeyValue) -> Result<T> + Send + Sync>;
 
 /// A builder for a [`TypedWatcher`], created by [`TypedStore::watch`](super::TypedStore::watch).
 ///
@@ -37,7 +38,8 @@ type DecodeFn<T> = fn(&KeyValue) -> Result<T>;
 #[must_use = "a watch does nothing unless it is started"]
 pub struct TypedWatch<T, C = Json> {
     watch: Watch,
-    codec: PhantomData<fn() -> (T, C)>,
+    codec: Arc<C>,
+    values: PhantomData<fn() -> T>,
 }
 
 /// Defines option methods that forward to the [`Watch`] methods of the same name.
@@ -45,14 +47,14 @@ macro_rules! forward_watch_options {
     ($($name:ident($($argument:ident: $type:ty)?)),+ $(,)?) => {$(
         #[doc = concat!("Sets the option [`Watch::", stringify!($name), "`].")]
         pub fn $name(self $(, $argument: $type)?) -> Self {
-            Self::new(self.watch.$name($($argument)?))
+            Self::new(self.watch.$name($($argument)?), self.codec)
         }
     )+};
 }
 
 impl<T, C: Codec<T>> TypedWatch<T, C> {
-    pub(super) fn new(watch: Watch) -> Self {
-        Self { watch, codec: PhantomData }
+    pub(super) fn new(watch: Watch, codec: Arc<C>) -> Self {
+        Self { watch, codec, values: PhantomData }
     }
 
     forward_watch_options!(
@@ -72,15 +74,15 @@ impl<T, C: Codec<T>> TypedWatch<T, C> {
     ///
     /// The errors of [`Watch::start`].
     pub fn start(&self) -> Result<TypedWatcher<T>> {
-        Ok(TypedWatcher { watcher: self.watch.start()?, decode: decode_kv::<T, C> })
+        Ok(TypedWatcher::new(self.watch.start()?, &self.codec))
     }
 
     /// Reads the range, and then watches it for later changes, without a gap: see [`ListAndWatch`].
     pub fn list(self) -> TypedRead<ListAndWatch, TypedListing<T>> {
-        TypedRead::new(self.watch.list(), |listing| {
+        TypedRead::new(self.watch.list(), &self.codec, |codec, listing| {
             let Listing { header, kvs, watcher } = listing?;
-            let kvs = kvs.into_iter().map(decode_item::<T, C>).collect();
-            let watcher = TypedWatcher { watcher, decode: decode_kv::<T, C> };
+            let kvs = kvs.into_iter().map(|kv| decode_item(&**codec, kv)).collect();
+            let watcher = TypedWatcher::new(watcher, codec);
             Ok(TypedListing { header, kvs, watcher })
         })
     }
@@ -110,6 +112,11 @@ pub struct TypedWatcher<T> {
 }
 
 impl<T> TypedWatcher<T> {
+    fn new(watcher: Watcher, codec: &Arc<impl Codec<T>>) -> Self {
+        let codec = Arc::clone(codec);
+        Self { watcher, decode: Arc::new(move |kv| decode_kv(&*codec, kv)) }
+    }
+
     /// Returns the next batch, or `None` after the end, like [`Watcher::next`].
     #[expect(clippy::should_implement_trait, reason = "returns a future")]
     pub fn next(&mut self) -> Next<'_, Self> {
@@ -140,7 +147,9 @@ impl<T> Pull for TypedWatcher<T> {
 
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<TypedBatch<T>> {
         match self.watcher.try_pull(waker) {
-            PullResult::Item(batch) => PullResult::Item(TypedBatch { batch, decode: self.decode }),
+            PullResult::Item(batch) => {
+                PullResult::Item(TypedBatch { batch, decode: Arc::clone(&self.decode) })
+            }
             PullResult::Pending => PullResult::Pending,
             PullResult::Yield => PullResult::Yield,
             PullResult::End(end) => PullResult::End(end),
@@ -173,7 +182,8 @@ pub struct TypedBatch<T> {
 impl<T> TypedBatch<T> {
     /// Returns the events in the order in which they happened.
     pub fn events(&self) -> Vec<TypedEvent<T>> {
-        let typed = |event: &Event| TypedEvent { event: event.clone(), decode: self.decode };
+        let typed =
+            |event: &Event| TypedEvent { event: event.clone(), decode: Arc::clone(&self.decode) };
         self.batch.events().iter().map(typed).collect()
     }
 }
@@ -212,7 +222,7 @@ impl<T> TypedEvent<T> {
     ///
     /// [`Undecodable`](crate::ErrorKind::Undecodable) if the codec cannot decode the value.
     pub fn prev_value(&self) -> Result<Option<T>> {
-        self.prev().map(self.decode).transpose()
+        self.prev().map(&*self.decode).transpose()
     }
 }
 
@@ -248,7 +258,7 @@ impl<T, C> From<TypedWatch<T, C>> for Watch {
 
 impl<T, C> Clone for TypedWatch<T, C> {
     fn clone(&self) -> Self {
-        Self { watch: self.watch.clone(), codec: PhantomData }
+        Self { watch: self.watch.clone(), codec: Arc::clone(&self.codec), values: PhantomData }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Counting and listing the jobs of a queue, with ordinary reads of their keys.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -180,7 +181,7 @@ impl<T: ?Sized> Queue<T> {
     where
         T: 'static,
     {
-        let decode = self.decode;
+        let decode = Arc::clone(&self.decode);
         self.read(async move |reader| {
             let value = repeat_if_compacted(|| reader.value(&id)).await?;
             value.map(|value| decode(&value).map(unbox)).transpose()

@@ -39,6 +39,7 @@ mod tests;
 mod worker;
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -103,19 +104,26 @@ use crate::state_machine::{Command, CommandResponse};
 pub struct Queue<T: ?Sized = [u8]> {
     store: Store,
     name: Bytes,
-    encode: fn(&T) -> Result<Bytes>,
-    decode: fn(&[u8]) -> Result<Box<T>>,
+    encode: EncodeValue<T>,
+    decode: DecodeValue<T>,
 }
+
+type EncodeValue<T> = Arc<dyn Fn(&T) -> Result<Bytes> + Send + Sync>;
+type DecodeValue<T> = Arc<dyn Fn(&[u8]) -> Result<Box<T>> + Send + Sync>;
 
 impl Queue {
     pub(super) fn new(store: &Store, name: Bytes) -> Self {
-        let encode = |value: &[u8]| Ok(Bytes::copy_from_slice(value));
-        Self { store: store.clone(), name, encode, decode: |bytes| Ok(bytes.into()) }
+        Self {
+            store: store.clone(),
+            name,
+            encode: Arc::new(|value| Ok(Bytes::copy_from_slice(value))),
+            decode: Arc::new(|bytes| Ok(bytes.into())),
+        }
     }
 
     #[cfg(any(test, feature = "internals"))]
     pub(crate) fn with_decoder(&self, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Self {
-        Self { decode, ..self.clone() }
+        Self { decode: Arc::new(decode), ..self.clone() }
     }
 }
 
@@ -140,13 +148,15 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// # }
     /// ```
     pub fn queue(&self, name: impl crate::api::IntoBytes) -> Queue<T> {
-        let decode =
-            |bytes: &[u8]| decode_value::<T, C>(bytes, format_args!("the job")).map(Box::new);
+        let encoder = self.shared_codec();
+        let decoder = self.shared_codec();
         Queue {
             store: self.store().clone(),
             name: name.into_bytes(),
-            encode: encode::<T, C>,
-            decode,
+            encode: Arc::new(move |value| encode(&*encoder, value)),
+            decode: Arc::new(move |bytes| {
+                decode_value(&*decoder, bytes, format_args!("the job")).map(Box::new)
+            }),
         }
     }
 }
@@ -297,7 +307,12 @@ fn ttl_millis(what: &str, ttl: Duration) -> Result<u32> {
 
 impl<T: ?Sized> Clone for Queue<T> {
     fn clone(&self) -> Self {
-        Self { store: self.store.clone(), name: self.name.clone(), ..*self }
+        Self {
+            store: self.store.clone(),
+            name: self.name.clone(),
+            encode: Arc::clone(&self.encode),
+            decode: Arc::clone(&self.decode),
+        }
     }
 }
 

@@ -209,7 +209,7 @@ fn a_job_that_cannot_be_decoded_fails_and_holds_up_no_other() {
         b"panic" => std::panic::resume_unwind(Box::new(7)),
         other => Ok(other.into()),
     };
-    let worker = Queue { decode, ..bytes.clone() }.work(async |_| anyhow::Ok(()));
+    let worker = bytes.with_decoder(decode).work(async |_| anyhow::Ok(()));
     assert!(run(&node, &mut worker.ttl(LONG_TTL)).is_none());
     let expected = [(JobState::Delayed, 1), (JobState::Delayed, 1), (JobState::Done, 0)];
     assert_eq!(["error", "panic", "good"].map(|id| state(&bytes, id)), expected);

@@ -307,7 +307,7 @@ impl StateView {
 fn read_repaired(store: &Store, stub: &Record, compacted: Revision) -> Result<Option<Record>> {
     // A version that has survived a compaction is readable at the compacted revision.
     let get = store.get(Bytes::copy_from_slice(stub.key())).at(stub.main().max(compacted));
-    let found = get.serializable().timeout(store.limits().request_timeout).wait()?.kv;
+    let found = get.serializable().timeout(store.backend_limits().request_timeout).wait()?.kv;
     Ok(found.and_then(|kv| stub.with_value(kv.record().as_bytes())))
 }
 

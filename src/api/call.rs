@@ -295,7 +295,7 @@ impl CallContext {
 
     /// Returns the context for requests that are repeated after a timeout, as all loops do.
     pub(crate) fn for_retries(self) -> Self {
-        Self { min_timeout: self.store.limits().retry_timeout(), ..self }
+        Self { min_timeout: self.store.backend_limits().retry_timeout(), ..self }
     }
 
     /// Returns the timeout of each request.

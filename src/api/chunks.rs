@@ -302,7 +302,9 @@ impl RangeChunks {
 
         let freshness = Freshness { at_least: self.revision, ..Freshness::default() };
         let request = Request::lookup(Lookup::Chunk { query: self.query.clone(), freshness });
-        self.store.start(request, self.store.limits().request_timeout).map(ChunksState::Requested)
+        self.store
+            .start(request, self.store.backend_limits().request_timeout)
+            .map(ChunksState::Requested)
     }
 
     /// Prepares the query for the chunk after `page`, and returns the keys of `page`.

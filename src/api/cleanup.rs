@@ -95,7 +95,7 @@ impl ReleaseTxn {
     pub(crate) fn new(store: &Store, ops: Vec<Op>, key: Bytes) -> Result<Self> {
         let txn = store.txn().then(ops).then(Op::delete(key));
         let command = txn.call.to_command()?;
-        command.check(store.limits().max_txn_ops, store.scope().prefix_len())?;
+        command.check(store.backend_limits().max_txn_ops, store.scope().prefix_len())?;
         let payload = encode_command(store, &Command::Txn(command))?;
         Ok(Self { converter: txn.call.into_converter(), payload })
     }
@@ -140,7 +140,8 @@ impl Store {
     /// Repeats a write until it commits. The key counts as `leaving` during the first attempt.
     fn repeat_in_background(&self, pending: PendingDeletion, leaving: Option<LeavingKey>) {
         let request = Request::Write(pending.encode());
-        let (submission, receiver) = Submission::new(request, self.limits().request_timeout);
+        let (submission, receiver) =
+            Submission::new(request, self.backend_limits().request_timeout);
         let backend = Arc::clone(self.backend());
         if backend.submit(submission, SubmitMode::Async).is_err() {
             backend.caller_state().delete_later(pending);

@@ -77,7 +77,7 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
 
         // Read the list again after a short interval even if its version stays the same, because
         // the leader's reports about a standby do not change the version.
-        let interval = left.min(timeouts::MEMBER_POLL.of(store.limits().election_timeout));
+        let interval = left.min(timeouts::MEMBER_POLL.of(store.backend_limits().election_timeout));
         if let Err(error) = changed_list(store, list.version).timeout(interval).await
             && error.kind() != ErrorKind::Timeout
         {

@@ -148,7 +148,7 @@ impl Store {
     /// Returns how many reads one call may run together. A node refuses the requests beyond its
     /// limit, whereas a link makes them wait.
     pub(crate) fn max_concurrent_reads(&self) -> usize {
-        if self.is_client() { usize::MAX } else { self.limits().max_pending_requests / 2 }
+        if self.is_client() { usize::MAX } else { self.backend_limits().max_pending_requests / 2 }
     }
 
     /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.
@@ -278,7 +278,8 @@ pub(crate) async fn client_names(
     // A client sends the keys to its member, in parts that fit into a request.
     let keys = Vec::from_iter(leased.iter().map(|kv| Bytes::copy_from_slice(kv.record().key())));
     let longest = keys.iter().map(Bytes::len).max().unwrap_or(0);
-    let fitting_keys = context.store.limits().max_request_bytes / (longest + size_of::<u64>());
+    let fitting_keys =
+        context.store.backend_limits().max_request_bytes / (longest + size_of::<u64>());
     let mut names = BTreeMap::new();
     for keys in keys.chunks(fitting_keys.clamp(1, MAX_NAMED_LEASES)) {
         let request = Request::lookup(Lookup::ClientNames(keys.to_vec()));

@@ -197,7 +197,7 @@ impl Method for PutMethod {
         }
 
         let ttl = match self.ttl {
-            Some(ttl) => effective_ttl(ttl, context.store.limits().min_ttl)?,
+            Some(ttl) => effective_ttl(ttl, context.store.backend_limits().min_ttl)?,
             None => 0,
         };
         let scope = context.store.scope().lease_scope();
@@ -386,7 +386,7 @@ pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMu
     }
     let payload = command.encode_with(&restriction);
 
-    check_request_size(payload.len(), &store.limits())?;
+    check_request_size(payload.len(), &store.backend_limits())?;
     store.backend().check_quota(command)?;
     Ok(payload)
 }
@@ -407,7 +407,7 @@ pub(crate) fn encode_relayed(
     mut sent: Restriction,
 ) -> Result<BytesMut> {
     let access = store.scope().access().expect("a client is restricted");
-    let limits = store.limits();
+    let limits = store.backend_limits();
     access.check_command(command)?;
     if !sent.attributes.is_empty() {
         access.check_maintenance("read attributes")?;

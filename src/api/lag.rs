@@ -73,7 +73,7 @@ fn admit(context: &CallContext, directory: &Bytes, permits: Option<usize>) -> Re
     let store = &context.store;
     let state = &store.backend().caller_state().lag;
     let round_trip = state.lock().round_trip;
-    if round_trip <= timeouts::SLOW_ROUND_TRIP.of(store.limits().election_timeout) {
+    if round_trip <= timeouts::SLOW_ROUND_TRIP.of(store.backend_limits().election_timeout) {
         return Ok(());
     }
     if let Some(lag) = describe_lag(store, context.remaining()) {
@@ -125,7 +125,7 @@ async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
 /// Describes the lag, if the backend is too slow for a call that has the time `available`.
 pub(super) fn describe_lag(store: &Store, available: Duration) -> Option<String> {
     let round_trip = store.backend().caller_state().lag.lock().round_trip;
-    let election = store.limits().election_timeout;
+    let election = store.backend_limits().election_timeout;
     let limit = available.clamp(timeouts::SLOW_ROUND_TRIP.of(election), election);
     (round_trip > limit).then(|| {
         format!(

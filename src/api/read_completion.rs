@@ -25,7 +25,8 @@ impl Store {
         missing: MissingValues,
         deadline: Option<Instant>,
     ) -> Result<PendingResponse> {
-        let timeout = deadline.map_or(self.limits().request_timeout, |at| at.since(self.now()));
+        let timeout =
+            deadline.map_or(self.backend_limits().request_timeout, |at| at.since(self.now()));
         submit_deferred(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
     }
 
@@ -33,7 +34,7 @@ impl Store {
     /// returns the size of the response.
     pub(crate) fn check_response_size(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
         if self.scope().access().is_some_and(|access| access.client().is_some()) {
-            check_response_size(bytes(), self.limits().max_request_bytes)?;
+            check_response_size(bytes(), self.backend_limits().max_request_bytes)?;
         }
         Ok(())
     }

@@ -171,10 +171,10 @@ impl Method for OpenMethod {
             }
             Some(lease) => renew_command(store, lease),
             None => {
-                let min_ttl = store.limits().min_session_ttl;
+                let min_ttl = store.backend_limits().min_session_ttl;
                 let ttl = effective_ttl(self.ttl, min_ttl)?;
                 renewal_advance = requests::renewal_advance(Duration::from_millis(ttl), min_ttl);
-                let has_process = is_tied || store.limits().ends_sessions_with_boot;
+                let has_process = is_tied || store.backend_limits().ends_sessions_with_boot;
                 let process = has_process.then(|| store.info().client.unwrap_or(0));
                 Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone(), process }
             }

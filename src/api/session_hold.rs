@@ -43,7 +43,8 @@ impl SessionHold {
         loop {
             let open = || {
                 // Other callers wait for this request too, so a very long timeout does not apply.
-                let longest = store.limits().retry_timeout().max(store.backend().default_timeout());
+                let longest =
+                    store.backend_limits().retry_timeout().max(store.backend().default_timeout());
                 open_shared(store.unfenced(), key.clone(), timeout.min(longest)).boxed()
             };
             match sessions.get(store.now(), &key, open) {

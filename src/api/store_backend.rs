@@ -126,7 +126,7 @@ impl Store {
         self.backend.roles().locks.add(event);
     }
 
-    pub(crate) fn limits(&self) -> Limits {
+    pub(crate) fn backend_limits(&self) -> Limits {
         self.backend.limits()
     }
 

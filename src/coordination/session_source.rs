@@ -51,7 +51,7 @@ impl SessionSource {
         let store = &context.store;
         loop {
             // The grant is repeated after a timeout, so it needs the time of a repeated request.
-            let timeout = context.request_timeout().max(store.limits().retry_timeout());
+            let timeout = context.request_timeout().max(store.backend_limits().retry_timeout());
             let session = repeat_after_timeout(|| self.next(store, timeout)).await?;
             match session.run(attempt(SessionRef::clone(&session))).await {
                 Ok(acquired) => return Ok(acquired),

@@ -98,7 +98,7 @@ impl Monitor {
     fn view(&self, store: &Store) -> Result<StateView> {
         let mut view = self.node.with_state(|core| StateView::new(core.machine()))??;
         view.readable = store.scope().readable();
-        view.max_bytes = MAX_RESULT_BYTES.min(store.limits().buffers.buffer_bytes());
+        view.max_bytes = MAX_RESULT_BYTES.min(store.backend_limits().buffers.buffer_bytes());
         Ok(view)
     }
 }

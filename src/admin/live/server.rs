@@ -93,7 +93,7 @@ impl AdminAcceptor for AdminServer {
         let frame = MemberFrame { term: Term::default(), revision: Revision::default(), message };
         stream.send(Lane::Bulk, &frame);
 
-        let max_frame_bytes = store.limits().max_request_bytes + 2 * DATA_BYTES;
+        let max_frame_bytes = store.backend_limits().max_request_bytes + 2 * DATA_BYTES;
         let (pipe, mut link) = pipe(stream, PipeSide::Node(CLIENT_TIMEOUT), max_frame_bytes);
         // A link takes neither a slot nor a thread before its request, so silent links keep no
         // other client out.
@@ -131,7 +131,7 @@ impl AdminCall {
             log_administration(&store, &self.client, action);
         }
         // The host may have suspended the default timeout, but an operator needs a response.
-        let timeout = store.limits().request_timeout;
+        let timeout = store.backend_limits().request_timeout;
         match request {
             AdminRequest::Summary => {
                 let summary = NodeSummary::new(&self.monitor, &self.restricted)?;

@@ -85,7 +85,7 @@ impl NodeSummary {
     pub(super) fn new(monitor: &Monitor, caller: &Store) -> Result<Self> {
         let node = &monitor.node;
         let handle = node.store();
-        let timeout = handle.limits().election_timeout;
+        let timeout = handle.backend_limits().election_timeout;
         let probe = Call::new(&handle, async |context| context.submit::<()>(Request::Probe).await);
         let is_confirmed = probe.timeout(timeouts::SUMMARY_PROBE.of(timeout)).wait().is_ok();
         node.record_probe(is_confirmed);

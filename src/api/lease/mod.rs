@@ -103,7 +103,7 @@ impl Method for GrantMethod {
     const IS_WRITE: bool = true;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        let ttl = effective_ttl(self.ttl, context.store.limits().min_ttl)?;
+        let ttl = effective_ttl(self.ttl, context.store.backend_limits().min_ttl)?;
         let scope = context.store.scope().lease_scope();
         context.write(&Command::Grant { lease: self.lease, ttl, scope, process: None })
     }

@@ -62,7 +62,7 @@ pub(super) enum Clearance {
 
 impl<'a> Pacing<'a> {
     pub(super) fn new(store: &'a Store, timeout: Option<Duration>) -> Self {
-        let election_timeout = store.limits().election_timeout;
+        let election_timeout = store.backend_limits().election_timeout;
         let limits = TurnLimits {
             usual_turn: timeouts::KEY_TURN.of(election_timeout),
             slow_turn: timeouts::SLOW_KEY_TURN.of(election_timeout),

@@ -61,7 +61,7 @@ impl TxnRequest {
             call
         }
 
-        let max_ops = store.limits().max_txn_ops;
+        let max_ops = store.backend_limits().max_txn_ops;
         let txn = txn.and_then(|txn| txn.check(max_ops, store.scope().prefix_len()).map(|()| txn));
         match txn {
             Ok(txn) if txn.is_read_only() && store.scope().fence().is_none() => {

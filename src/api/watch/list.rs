@@ -139,7 +139,7 @@ impl ReadQuery for ListQuery {
                 let query = ChunkQuery { at: Some(revision), after, ..first.clone() };
                 let freshness = Freshness { serializable: true, ..Freshness::default() };
                 let request = Request::lookup(Lookup::Chunk { query, freshness });
-                let default_timeout = store.limits().request_timeout;
+                let default_timeout = store.backend_limits().request_timeout;
                 let timeout = deadline.map_or(default_timeout, |at| at.since(store.now()));
                 let response = store.start(request, timeout.max(default_timeout))?.await?;
                 let page = ChunkPage::from_response(response)?;

@@ -25,7 +25,7 @@ impl ServedClient {
         formats: FormatRange,
         stream: &mut LinkStream,
     ) -> Result<Box<dyn LinkEnd>> {
-        link_format(self.store.info().format, self.store.limits().formats, formats)?;
+        link_format(self.store.info().format, self.store.backend_limits().formats, formats)?;
         let admin = self
             .server
             .admin
@@ -53,7 +53,7 @@ impl ServedClient {
         self.store.check_open()?;
         self.server.backend.check_readable()?;
         let before = self.store.info();
-        let limits = self.store.limits();
+        let limits = self.store.backend_limits();
         // If this member lags behind the client or is in another cluster, catch up with a
         // linearizable read. A new client sends the cluster id 0, so it always causes this read.
         // The read keeps a new client from binding itself to a cluster that may never accept

@@ -116,7 +116,7 @@ impl MemberLink {
     pub(super) fn new(client: ServedClient) -> Self {
         client.server.links.fetch_add(1, Ordering::Relaxed);
         Self {
-            limits: client.store.limits(),
+            limits: client.store.backend_limits(),
             reservation_waker: WakerSlot::new(&client.large_response.changed),
             has_received: false,
             is_page_waiting: false,

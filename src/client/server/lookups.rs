@@ -153,7 +153,7 @@ impl ServedClient {
         timeout: Duration,
     ) -> Result<TxnCommandResponse> {
         let store = &self.store;
-        let limits = self.store.limits();
+        let limits = self.store.backend_limits();
         if !txn.is_read_only() {
             return Err(Error::invalid("the transaction of a lookup is not read-only"));
         }

@@ -102,7 +102,7 @@ struct ClientServerShared {
 
 impl ClientServerShared {
     fn buffers(&self) -> BufferBudget {
-        self.store.limits().buffers
+        self.store.backend_limits().buffers
     }
 
     /// Returns the number by which clients choose between the members.
@@ -137,7 +137,7 @@ impl ClientServer {
         admin: Option<Box<dyn AdminAcceptor>>,
     ) -> Self {
         let store = Store::new(Arc::clone(&backend));
-        let buffers = store.limits().buffers;
+        let buffers = store.backend_limits().buffers;
         let shared = ClientServerShared {
             admin,
             backend,
@@ -271,7 +271,7 @@ impl ServedClient {
 
     async fn respond_in_turn<R>(&self, bytes: usize, produce: impl Future<Output = R>) -> R {
         // A larger response becomes an error before its values are read.
-        let bytes = bytes.min(max_response_bytes(self.store.limits().max_request_bytes));
+        let bytes = bytes.min(max_response_bytes(self.store.backend_limits().max_request_bytes));
         self.scan_turn.run(self.large_response.respond(bytes, produce)).await
     }
 

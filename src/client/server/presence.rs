@@ -74,7 +74,7 @@ impl LinkPresence {
     /// normally.
     pub(super) fn report_gone(&self) {
         let Some(process) = self.process() else { return };
-        let grace = timeouts::CRASH_GRACE.of(self.store.limits().election_timeout);
+        let grace = timeouts::CRASH_GRACE.of(self.store.backend_limits().election_timeout);
         let grace = whole_millis(grace).max(1);
         let _ = self.submit(&Command::ProcessGone { process, link: self.identity.number, grace });
     }
@@ -89,7 +89,7 @@ impl LinkPresence {
     }
 
     fn submit(&self, command: &Command) -> Option<PendingResponse> {
-        let timeout = self.store.limits().request_timeout;
+        let timeout = self.store.backend_limits().request_timeout;
         self.store.start(Request::Write(command.encode()), timeout).ok()
     }
 }

@@ -49,7 +49,7 @@ struct PendingRelay {
 impl ServedClient {
     pub(super) async fn open_origin(&self) -> Result<CommandResponse> {
         let payload = Command::OpenOrigin { name: self.name.clone() }.encode();
-        let timeout = self.store.limits().retry_timeout();
+        let timeout = self.store.backend_limits().retry_timeout();
         let mut call = write_call(&self.server.store, Request::Write(payload), timeout);
         check_proposer(poll_fn(|context| call.poll(context)).await?)
     }
@@ -100,7 +100,7 @@ impl ServedClient {
         } else {
             // Cap the timeout, because the request keeps running in the node even if the link ends.
             // If the client's deadline is later, the client resends the request.
-            (Request::Write(payload), timeout.min(self.store.limits().retry_timeout()))
+            (Request::Write(payload), timeout.min(self.store.backend_limits().retry_timeout()))
         };
         let call = write_call(&self.store, request, timeout);
         Ok(PendingRelay { call, command, fences, max_keys, owns_all_leases })
@@ -157,7 +157,7 @@ impl ServedClient {
             address: Bytes::new(),
         });
         let payload = encode_relayed(&self.store, &Command::Claim(claim), restriction)?;
-        let timeout = self.store.limits().retry_timeout();
+        let timeout = self.store.backend_limits().retry_timeout();
         if Arc::strong_count(&self.standing_claims) > MAX_STANDING_CLAIMS {
             return self.store.submit(Request::lookup(wake_up), timeout).await;
         }
@@ -173,7 +173,7 @@ impl ServedClient {
 
     /// Returns `Done` when the client is silent, so that it receives no more jobs.
     async fn decline_when_silent(&self) -> Result<Response> {
-        let limit = timeouts::STANDING_CLAIM.of(self.store.limits().election_timeout);
+        let limit = timeouts::STANDING_CLAIM.of(self.store.backend_limits().election_timeout);
         loop {
             let silence = self.store.now().since(self.ponged_at());
             if silence >= limit {
@@ -203,7 +203,7 @@ impl ServedClient {
 
     /// Raises a TTL in milliseconds to the minimum of this member.
     fn raise_ttl(&self, ttl: &mut u64) {
-        let min_ttl = self.store.limits().min_ttl.as_millis();
+        let min_ttl = self.store.backend_limits().min_ttl.as_millis();
         *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));
     }
 }

@@ -105,7 +105,7 @@ impl DoubleBarrier {
             return Err(Error::invalid("the count of the barrier is 0: it must be at least 1"));
         }
         let count = self.count;
-        let limit = self.store.limits().max_txn_ops;
+        let limit = self.store.backend_limits().max_txn_ops;
         if count > limit {
             let text = format!("the barrier count is too large: {count} (max_txn_ops is {limit})");
             return Err(Error::new(ErrorKind::TooLarge, text));

@@ -112,7 +112,8 @@ impl Observer {
         self.contact_lost = Some(StepsLeft::new(async move {
             // A quorum may just have confirmed the listing, although the backend still counts as
             // cut off. The pause keeps the observer from listing again and again meanwhile.
-            pause(&store, timeouts::OBSERVER_PAUSE.of(store.limits().election_timeout)).await?;
+            pause(&store, timeouts::OBSERVER_PAUSE.of(store.backend_limits().election_timeout))
+                .await?;
             contact_lost(&store).await;
             Ok(())
         }));

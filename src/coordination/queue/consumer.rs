@@ -146,7 +146,7 @@ impl Consumer {
         // A client leaves the claim with each member that it uses, so only the response of a copy
         // that has run shows that no other copy has claimed jobs.
         let mut withdrawal = Withdrawal { store, unclaim };
-        match store.submit(request, store.limits().retry_timeout()).await? {
+        match store.submit(request, store.backend_limits().retry_timeout()).await? {
             Response::Done
             | Response::Applied(CommandResponse::Rejected(Rejection::ClaimSpent)) => Ok(woken),
             response => {

@@ -151,7 +151,7 @@ impl<T: ?Sized> Queue<T> {
             let all = KeyRange::prefix(JobPart::Outcome.prefix(&queue.scoped_directory()?));
             let end = all.end().expect("the range of the outcomes has an end");
             // Leave half of a request to the name of the queue and to the fences.
-            let limit = context.store.limits().max_request_bytes / (4 * MAX_ID_BYTES);
+            let limit = context.store.backend_limits().max_request_bytes / (4 * MAX_ID_BYTES);
             let mut start = all.start().to_vec();
             loop {
                 let read = context.store.range(&start[..]..end).limit(limit.clamp(1, CLEARED_KEYS));

@@ -191,7 +191,7 @@ impl<'a> JobSupply<'a> {
     fn take_acks(&mut self) -> Vec<PendingAck> {
         let mut acks = Vec::with_capacity(self.acks.len().min(MAX_BATCH_JOBS));
         // Leave most of a small request to the name of the queue and to the fences.
-        let max_request_bytes = self.consumer.context.store.limits().max_request_bytes;
+        let max_request_bytes = self.consumer.context.store.backend_limits().max_request_bytes;
         let mut room = (max_request_bytes / 8).min(SMALL_CLAIM_BYTES * 3 / 4);
         while acks.len() < MAX_BATCH_JOBS
             && room > 0

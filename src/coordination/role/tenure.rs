@@ -209,7 +209,7 @@ where
             // The interval counts from the start of the attempt. So during an outage, a request is
             // always waiting for the quorum, and only immediate errors cause a pause.
             retry.reset_pause();
-            let interval = timeouts::REJOIN.of(store.limits().election_timeout);
+            let interval = timeouts::REJOIN.of(store.backend_limits().election_timeout);
             started_at.after(interval).since(store.now())
         } else {
             retry.next_pause(held_for)

@@ -443,7 +443,7 @@ impl ShardWorker {
     /// Returns how many shards fit in a transaction. A full store must accept the transaction, and
     /// half of `max_request_bytes` is left for the handle's fences.
     fn batch_len(&self) -> usize {
-        let limits = self.store.limits();
+        let limits = self.store.backend_limits();
         let key_bytes = self.store.scope().prefix_len() + self.keys.owner(self.keys.count).len();
         let shard_bytes = 2 * key_bytes + self.name.len() + SHARD_OVERHEAD_BYTES;
         let in_request = (limits.max_request_bytes / 2 / shard_bytes).min(limits.max_txn_ops);

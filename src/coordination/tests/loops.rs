@@ -574,7 +574,7 @@ fn a_member_keeps_its_old_key_until_it_has_a_new_one_or_ends() {
 
         match end {
             "returns" => {
-                node.advance_clock(store.limits().election_timeout / 2);
+                node.advance_clock(store.backend_limits().election_timeout / 2);
                 assert!(settle(&node, &mut future).is_none());
             }
             "stops" => {

@@ -107,7 +107,7 @@ impl WaitQueueReader<'_> {
         // Fail if the node has halted. Its state is still readable, but no longer follows the
         // cluster.
         self.store.check_open()?;
-        let max_ops = self.store.limits().max_txn_ops;
+        let max_ops = self.store.backend_limits().max_txn_ops;
         let mut revision = None;
         let mut pages = Vec::new();
         while !ranges.is_empty() {

@@ -101,6 +101,7 @@
 //!   [`Delete::prev_values`](kv::Delete::prev_values)
 //! - Compare and write atomically: [`Store::txn`], [`Compare`], [`Op`]
 //! - Read, compute and write atomically, with retries after conflicts: [`Store::transact`]
+//! - Find out how large a write or a transaction may be: [`Store::limits`]
 //!
 //! **Read**
 //!
@@ -275,7 +276,7 @@ mod storage;
 mod testing;
 mod transport;
 
-pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store};
+pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store, StoreLimits};
 pub use base::format::{Format, FormatRange};
 pub use base::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term, WatchId};
 pub use base::status::{

@@ -1,6 +1,7 @@
 //! The lines that a new user writes first. Most of what these tests check is that they compile.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
 use quorate::txn::{IntoOperand, IntoOps, Operand, Txn};
@@ -17,6 +18,7 @@ test_both! {
     a_condition_takes_plain_numbers,
     a_transaction_is_an_operation_with_the_limits_of_its_handle,
     a_codec_holds_a_key,
+    a_store_tells_the_limits_that_it_enforces,
 }
 
 /// `TXN-20`
@@ -222,5 +224,23 @@ async fn a_codec_holds_a_key(via: Via) -> anyhow::Result<()> {
     assert_eq!(*jobs.untyped().value("1").await?.unwrap(), [0xf3]);
     assert_eq!(jobs.value("1").await?, Some(3));
     assert_eq!(*jobs.claim().await?.value(), 3);
+    Ok(())
+}
+
+async fn a_store_tells_the_limits_that_it_enforces(via: Via) -> anyhow::Result<()> {
+    let (_cluster, stores) =
+        via.open_with(1, |_, config| config.max_txn_ops(9).max_request_bytes(5000));
+    let store = stores[0].scoped("s/");
+    let limits = store.limits();
+    assert_eq!((limits.max_txn_ops, limits.max_request_bytes), (9, 5000));
+
+    let puts = |count| store.txn().then((0..count).map(|key| Op::put(format!("{key}"), "")));
+    puts(limits.max_txn_ops).await?;
+    assert_eq!(puts(limits.max_txn_ops + 1).await.unwrap_err().kind(), ErrorKind::TooLarge);
+    let large = store.put("k", vec![0; limits.max_request_bytes]);
+    assert_eq!(large.await.unwrap_err().kind(), ErrorKind::TooLarge);
+    let brief = Duration::from_millis(1);
+    assert_eq!(store.grant(brief).await?.ttl, limits.min_ttl);
+    assert_eq!(store.session(brief).await?.ttl(), limits.min_session_ttl);
     Ok(())
 }

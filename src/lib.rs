@@ -69,6 +69,7 @@
 //!   [`Transport`], [`Lane`], [`Inbox`]
 //! - Wait for a Raft leader, and in a new cluster for a majority of the voters:
 //!   [`Node::wait_ready`]
+//! - Answer a readiness probe: [`Node::check_readiness`]
 //! - Put the log on a separate disk: [`Config::wal_dir`]
 //! - Monitor a member: [`Node::status`], [`Status`]; wait for its failure: [`Node::halted`]
 //! - Check that members have the same data: [`Node::hash`], [`Store::hash`]

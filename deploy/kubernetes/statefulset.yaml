@@ -97,7 +97,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # The timeout is longer than the timeout of `wait_ready`.
+          # The timeout is longer than the timeout of `check_readiness`.
           readinessProbe:
             httpGet:
               path: /ready

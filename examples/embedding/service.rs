@@ -40,7 +40,7 @@ async fn next_invoice(node: Node, customer: u64) -> quorate::Result<u64> {
 }
 
 async fn check_health(node: Node, (): ()) -> quorate::Result<i32> {
-    Ok(if node.wait_ready(READY_TIMEOUT).await.is_ok() { SERVING } else { NOT_SERVING })
+    Ok(if node.check_readiness(READY_TIMEOUT).await.is_ok() { SERVING } else { NOT_SERVING })
 }
 
 pub async fn run_scheduler(leader: Leadership) -> quorate::Result<()> {

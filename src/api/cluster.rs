@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::call::Call;
+use super::call::{Call, CallContext};
 use super::members::changed_list;
 use crate::api::{Members, Store};
 use crate::base::ids::NodeId;
@@ -28,14 +28,30 @@ pub(crate) fn bootstrap(store: &Store, backup: Result<Option<PathBuf>>) -> Call<
 
 /// Creates a call that waits until a member is ready.
 pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
-    let wait = Call::new(store, async move |context| {
-        let deadline = context.store.now().after(timeout);
-        check_not_stopping(&context.store)?;
-        context.submit::<()>(Request::Probe).await?;
-        wait_for_final_role(&context.store, deadline).await?;
-        check_not_stopping(&context.store)
-    });
+    let wait = Call::new(store, async move |context| wait_until_ready(&context, timeout).await);
     wait.timeout(timeout)
+}
+
+/// Implements [`Node::check_readiness`](crate::Node::check_readiness).
+pub(crate) fn check_readiness(store: &Store, timeout: Duration) -> Call<()> {
+    let check = Call::new(store, async move |context| {
+        wait_until_ready(&context, timeout).await?;
+        if context.store.backend().has_room_only_elsewhere() {
+            let text = "the disk of this member is full, and a quorum has room: use another \
+                        member, and free the disk";
+            return Err(Error::new(ErrorKind::NoSpace, text));
+        }
+        Ok(())
+    });
+    check.timeout(timeout)
+}
+
+async fn wait_until_ready(context: &CallContext, timeout: Duration) -> Result<()> {
+    let deadline = context.store.now().after(timeout);
+    check_not_stopping(&context.store)?;
+    context.submit::<()>(Request::Probe).await?;
+    wait_for_final_role(&context.store, deadline).await?;
+    check_not_stopping(&context.store)
 }
 
 /// Implements [`Node::begin_stop`](crate::Node::begin_stop).

@@ -74,7 +74,7 @@ pub use call::{Call, Notice};
 use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, run_tracked};
-pub(crate) use cluster::{begin_stop, bootstrap, transfer_leader, wait_ready};
+pub(crate) use cluster::{begin_stop, bootstrap, check_readiness, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, run_fenced};
 pub use kv::{Delete, ExpiringPut, Put};

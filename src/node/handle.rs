@@ -11,7 +11,8 @@ use futures_util::FutureExt;
 use futures_util::future::select;
 
 use crate::api::{
-    Call, Members, Store, attributes_changed, begin_stop, bootstrap, transfer_leader, wait_ready,
+    Call, Members, Store, attributes_changed, begin_stop, bootstrap, check_readiness,
+    transfer_leader, wait_ready,
 };
 use crate::base::alarm::{Alarm, AlarmSource};
 use crate::base::application_code::panic_text;
@@ -251,7 +252,8 @@ impl Node {
 
     /// Waits until there is a Raft leader, and this member is current and counts for the quorum.
     ///
-    /// Use this for readiness probes, and before you stop the next member of a rolling update. A
+    /// Use this after a start, and before you stop the next member of a rolling update. For a
+    /// readiness probe, use [`check_readiness`](Self::check_readiness). A
     /// [standby](crate::guides::life_of_a_member#voters-and-standbys) is ready without a vote,
     /// unless the cluster needs its vote. A member that is meant to
     /// [stay a learner](Members::invite_learner) is ready when it is current.
@@ -272,10 +274,32 @@ impl Node {
         wait_ready(&self.store(), timeout)
     }
 
-    /// Returns whether this member refuses data for which a quorum is known to have room.
+    /// Checks whether callers should use this member. This is all that a readiness probe needs.
     ///
-    /// Its [disk is full](crate::DiskStatus::is_full), so a readiness probe should fail. The member
-    /// can still be [ready](Self::wait_ready), because it keeps its vote.
+    /// The check waits up to `timeout` until the member is [ready](Self::wait_ready). It also fails
+    /// while the member's [disk is full](crate::DiskStatus::is_full) and a quorum has room. If no
+    /// other member could take the writes, the check passes, so that reads and deletions continue.
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let node = cluster.node(0)?;
+    /// let timeout = std::time::Duration::from_secs(1);
+    /// let status = if node.check_readiness(timeout).await.is_ok() { 200 } else { 503 };
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`NoSpace`](ErrorKind::NoSpace) for such a full disk, and the errors of `wait_ready`.
+    #[doc(alias("health", "is_ready", "readyz"))]
+    pub fn check_readiness(&self, timeout: Duration) -> Call<()> {
+        check_readiness(&self.store(), timeout)
+    }
+
+    /// Returns whether [`check_readiness`](Self::check_readiness) fails because of the disk.
+    ///
+    /// The probes of `quorate-etcd` report this part separately, and a caller can exclude it.
+    #[doc(hidden)]
     pub fn has_room_only_elsewhere(&self) -> bool {
         self.shared.has_room_only_elsewhere()
     }

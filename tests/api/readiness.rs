@@ -1,7 +1,11 @@
 //! When a member is ready.
 
+use std::sync::Arc;
+
 use futures_executor::block_on;
+use quorate::internals::disk::MemoryDisk;
 use quorate::members::MemberRole;
+use quorate::{ErrorKind, LocalCluster};
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, succeed, value};
 use super::replicas::bootstrap_with;
@@ -50,4 +54,29 @@ fn a_new_member_is_ready_when_it_votes_or_is_meant_to_stay_a_learner() {
     cluster.at(1).close(TIMEOUT).wait().unwrap();
     let status = cluster.at(1).status();
     assert!(!status.is_ready && status.obstacle.is_some());
+}
+
+/// `DUR-45`
+#[test]
+fn one_call_answers_a_readiness_probe() -> quorate::Result<()> {
+    let cluster = LocalCluster::new(3, |_, config| config.segment_bytes(4 << 20))?;
+    let disks = [(); 3].map(|()| MemoryDisk::new());
+    for (member, disk) in disks.iter().enumerate() {
+        cluster.start_with(member, cluster.config(member).vfs(Arc::new(disk.clone()))).wait()?;
+    }
+    let probe =
+        |member| cluster.at(member).check_readiness(TIMEOUT).wait().map_err(|error| error.kind());
+    assert_eq!([0, 1, 2].map(probe), [Ok(()); 3]);
+
+    disks[2].set_capacity(Some(disks[2].used() + (12 << 20)));
+    while cluster.store(2)?.put("k", vec![0; 64 << 10]).wait().is_ok() {}
+    cluster.wait_until("the full member fails", || probe(2) == Err(ErrorKind::NoSpace));
+    cluster.at(2).wait_ready(TIMEOUT).wait()?;
+    assert_eq!(probe(0), Ok(()));
+
+    disks[2].set_capacity(None);
+    cluster.wait_until("the member passes again", || probe(2).is_ok());
+    cluster.at(2).begin_stop();
+    assert_eq!(probe(2), Err(ErrorKind::Closed));
+    Ok(())
 }

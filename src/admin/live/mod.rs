@@ -25,7 +25,7 @@ use self::server::AdminServer;
 pub use self::summary::{MemberSummary, NodeSummary};
 use crate::admin::stopped::LockEntry;
 use crate::admin::view::{StateView, describe_owners};
-use crate::api::{Call, Store, wait_ready};
+use crate::api::{Call, Store, check_readiness};
 use crate::base::status::Status;
 use crate::client::ClientServer;
 pub use crate::coordination::ScheduleSummary;
@@ -59,14 +59,9 @@ impl Monitor {
         self.node.status()
     }
 
-    /// Works like [`Node::wait_ready`], and fails with the same errors.
-    pub fn wait_ready(&self, timeout: Duration) -> Call<()> {
-        wait_ready(&self.node.store(), timeout)
-    }
-
-    /// Returns what [`Node::has_room_only_elsewhere`] returns.
-    pub fn has_room_only_elsewhere(&self) -> bool {
-        self.node.backend().has_room_only_elsewhere()
+    /// Works like [`Node::check_readiness`], and fails with the same errors.
+    pub fn check_readiness(&self, timeout: Duration) -> Call<()> {
+        check_readiness(&self.node.store(), timeout)
     }
 
     /// Returns the members, locks, queues, schedules, shards and alarms, as this node knows them.

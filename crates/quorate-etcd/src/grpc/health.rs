@@ -24,14 +24,18 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// The reason why the member is not ready, in the words of etcd where it has them.
 pub async fn check_ready(node: &Node) -> Result<(), String> {
+    check_status(node)?;
+    node.wait_ready(PROBE_TIMEOUT).await.map_err(|error| format!("RANGE ERROR:{error}"))
+}
+
+/// Fails without a wait if the status already shows that the member is not ready.
+fn check_status(node: &Node) -> Result<(), String> {
     let status = node.status();
     match status.halted {
         Some(cause) => Err(cause),
         None if visible_leader(&status).is_none() => Err("RAFT NO LEADER".to_owned()),
         None if !status.is_ready => Err("the member does not count for the quorum".to_owned()),
-        None => {
-            node.wait_ready(PROBE_TIMEOUT).await.map_err(|error| format!("RANGE ERROR:{error}"))
-        }
+        None => Ok(()),
     }
 }
 
@@ -78,7 +82,8 @@ fn status_changes(node: Node) -> BoxStream<'static, ServingStatus> {
 }
 
 async fn serving_status(node: &Node) -> ServingStatus {
-    let is_serving = check_ready(node).await.is_ok() && !node.has_room_only_elsewhere();
+    let is_serving =
+        check_status(node).is_ok() && node.check_readiness(PROBE_TIMEOUT).await.is_ok();
     if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 

@@ -79,10 +79,10 @@ async fn live(State(monitor): State<Monitor>) -> (StatusCode, &'static str) {
 }
 
 async fn ready(State(monitor): State<Monitor>) -> (StatusCode, &'static str) {
-    match monitor.wait_ready(READY_TIMEOUT).await {
-        Ok(()) if !monitor.has_room_only_elsewhere() => (StatusCode::OK, "ready\n"),
+    match monitor.check_readiness(READY_TIMEOUT).await {
+        Ok(()) => (StatusCode::OK, "ready\n"),
         // Do not return the reason: it names other members, and anyone can reach this route.
-        _ => (StatusCode::SERVICE_UNAVAILABLE, "not ready: see `quorate status`\n"),
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "not ready: see `quorate status`\n"),
     }
 }
 

@@ -127,6 +127,8 @@ impl Supervisor {
     }
 }
 
+/// Waits until the cluster answers calls. This is not the probe: on a full disk, which fails the
+/// probe, the calls of the application must get their timeouts too.
 async fn wait_ready(node: &Node) {
     while let Err(error) = node.wait_ready(READY_INTERVAL).await {
         if error.kind() != ErrorKind::Timeout {

@@ -51,6 +51,12 @@ use crate::state_machine::{Command, CommandResponse};
 /// applied. The error usually arrives within a millisecond.
 const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(25);
 
+/// The remedy for a timeout of zero, if the call has no variant that does not wait.
+pub(crate) const SET_LONGER_TIMEOUT: &str = "set a longer timeout";
+
+/// The remedy for a timeout of zero in a `try_` method.
+pub(crate) const REMOVE_TIMEOUT: &str = "remove the timeout; an attempt never waits for others";
+
 /// A request that does nothing until the caller awaits it or calls [`wait`](Self::wait).
 ///
 /// Most methods that have no options return a `Call`, for example
@@ -84,6 +90,8 @@ pub struct Call<T> {
     /// With a goal, `timeout` applies to the whole call. Without one, it applies to each request.
     goal: Option<CallGoal<T>>,
     obstacle: Option<Obstacle>,
+    /// What to do instead of a timeout of zero, if the call refuses one.
+    zero_timeout_remedy: Option<&'static str>,
     state: CallState<T>,
 }
 
@@ -131,6 +139,7 @@ impl<T> Call<T> {
             timeout: None,
             goal: None,
             obstacle: None,
+            zero_timeout_remedy: None,
             state: CallState::New(Box::new(|context| Box::pin(steps(context)))),
         }
     }
@@ -144,6 +153,15 @@ impl<T> Call<T> {
         T: 'static,
     {
         self.goal = Some(CallGoal { text: goal, enforce_timeout });
+        self
+    }
+
+    /// Makes the call fail before its first step if its timeout is zero. The error has `remedy`.
+    ///
+    /// Callers set such a timeout to avoid a wait for others. But no response of the cluster can
+    /// arrive in that time, so the usual error would wrongly blame the cluster or another caller.
+    pub(crate) fn refuse_zero_timeout(mut self, remedy: &'static str) -> Self {
+        self.zero_timeout_remedy = Some(remedy);
         self
     }
 
@@ -170,7 +188,8 @@ impl<T> Call<T> {
     ///   request that times out is repeated if that is safe. If it is not, for example in `try_`
     ///   methods, the call fails with `Timeout` too. With a timeout, no request gives up before the
     ///   deadline of the call. The call then stops waiting even if it is not polled, and returns
-    ///   `Timeout`.
+    ///   `Timeout`. If the call needs a response from the cluster, a timeout of zero fails
+    ///   immediately, even if a lock is free or a job is ready: use a `try_` method instead.
     ///
     /// A blocking call with a timeout returns at most 50 ms after the timeout, even if the disk
     /// hangs. A blocking call without a timeout may write the log on the caller's thread, and then
@@ -206,6 +225,15 @@ impl<T> Call<T> {
                 return Ok(());
             }
         };
+
+        if let Some(remedy) = self.zero_timeout_remedy
+            && self.timeout == Some(Duration::ZERO)
+        {
+            let text = format!(
+                "the timeout is zero, but the call needs a response from the cluster: {remedy}"
+            );
+            return Err(Error::new(ErrorKind::Timeout, text));
+        }
 
         let limit = self.goal.as_ref().zip(self.timeout).map(|(goal, timeout)| {
             Arc::new(CallTimeout {
@@ -312,11 +340,6 @@ impl CallContext {
     /// Returns the time that is left of the timeout of the whole call.
     pub(super) fn remaining(&self) -> Duration {
         self.limit.as_ref().map_or(Duration::MAX, |limit| limit.deadline.since(self.store.now()))
-    }
-
-    /// Returns whether the whole call has a timeout of zero.
-    pub(crate) fn has_zero_timeout(&self) -> bool {
-        self.limit.as_ref().is_some_and(|limit| limit.timeout.is_zero())
     }
 
     /// Runs `wait`, in which the entry with `token` waits for its turn. If the call times out

@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::guard::LockGuard;
 use super::session_source::{SessionKind, SessionOptions, SessionSource};
 use super::wait_queue::{ContenderQuery, LockRule};
-use crate::api::call::{Call, LazyCall, impl_call};
+use crate::api::call::{Call, LazyCall, REMOVE_TIMEOUT, impl_call};
 use crate::api::{Session, SessionRef};
 use crate::base::lock_record::LockEvent;
 use crate::base::time::Instant;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 
 /// A request for a lock, a permit, a leadership or a place in a double barrier.
 ///
@@ -52,17 +52,19 @@ use crate::error::{Error, ErrorKind, Result};
 ///
 /// # Errors
 ///
-/// - [`Timeout`](ErrorKind::Timeout) after a [`timeout`](Self::timeout).
-///   [`is_contended`](Error::is_contended) then says whether the lock was busy.
-/// - [`Lost`](ErrorKind::Lost) if another client deletes the key of the caller in the wait queue,
-///   if the handle loses a fence, or if a [session of your own](Self::session) ends.
-/// - [`Closed`](ErrorKind::Closed) if the node or the client closes, or is about to.
-/// - [`is_invalid`](Error::is_invalid) if the name is empty, if the options do not fit together, or
-///   if the request uses the [store](LockGuard::store) of a guard and would wait for that guard.
+/// - [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Self::timeout).
+///   [`is_contended`](crate::Error::is_contended) then says whether the lock was busy.
+/// - [`Lost`](crate::ErrorKind::Lost) if another client deletes the key of the caller in the wait
+///   queue, if the handle loses a fence, or if a [session of your own](Self::session) ends.
+/// - [`Closed`](crate::ErrorKind::Closed) if the node or the client closes, or is about to.
+/// - [`is_invalid`](crate::Error::is_invalid) if the name is empty, if the options do not fit
+///   together, or if the request uses the [store](LockGuard::store) of a guard and would wait for
+///   that guard.
 /// - The errors of [`OpenSession`](crate::lease::OpenSession), and those of
 ///   [`Put`](crate::kv::Put) that do not concern keys.
 ///
-/// The caller holds nothing after an error, so the [outcome](Error::outcome) is never unknown.
+/// The caller holds nothing after an error, so the [outcome](crate::Error::outcome) is never
+/// unknown.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Acquire<R = LockGuard> {
@@ -78,11 +80,6 @@ impl Acquire {
             let own_lease = options.own_lease();
             let call = Call::new(contenders.store(), async move |context| {
                 let rule = &rule?;
-                if context.has_zero_timeout() {
-                    let text = "the timeout is zero: to acquire a lock without waiting, call \
-                                `try_acquire`, `try_read` or `try_write`";
-                    return Err(Error::new(ErrorKind::Timeout, text));
-                }
                 let started_at = context.store.now();
                 let sessions = SessionSource::new(&context.store, SessionKind::Shared, options)?;
                 let context = &context.for_retries();
@@ -91,7 +88,10 @@ impl Acquire {
                 };
                 sessions.wait(context, attempt).await
             });
-            call.waits_until("the lock was acquired").explain_timeout(move |token| {
+            let remedy = "to acquire a lock without waiting, call `try_acquire`, `try_read` or \
+                          `try_write`";
+            let call = call.waits_until("the lock was acquired").refuse_zero_timeout(remedy);
+            call.explain_timeout(move |token| {
                 contenders.store().count_lock_event(|| LockEvent::TimedOut);
                 contenders.describe(own_lease, token)
             })
@@ -106,11 +106,6 @@ impl Acquire<Option<LockGuard>> {
             let call = Call::new(contenders.store(), async move |context| {
                 let rule = &rule?;
                 let context = &context;
-                if context.has_zero_timeout() {
-                    let text = "the timeout is zero, but the attempt needs a response from the \
-                                cluster: remove the timeout; an attempt never waits for a holder";
-                    return Err(Error::new(ErrorKind::Timeout, text));
-                }
                 let started_at = context.store.now();
                 let sessions = SessionSource::new(&context.store, SessionKind::Shared, options)?;
                 let attempt = |session_ref: SessionRef| async move {
@@ -121,7 +116,7 @@ impl Acquire<Option<LockGuard>> {
                 };
                 sessions.try_now(context, || rule.looks_free(context), attempt).await
             });
-            call.waits_until("the attempt completed")
+            call.waits_until("the attempt completed").refuse_zero_timeout(REMOVE_TIMEOUT)
         })
     }
 }
@@ -153,8 +148,8 @@ impl<R> Acquire<R> {
     /// Uses a session of your own, so that the guard ends with the other keys of its lease.
     ///
     /// The request and its guard keep the session open. If the session ends, the request fails with
-    /// [`Lost`](ErrorKind::Lost). It fails with [`is_invalid`](Error::is_invalid) if the session
-    /// belongs to another node or scope, or if [`ttl`](Self::ttl) or
+    /// [`Lost`](crate::ErrorKind::Lost). It fails with [`is_invalid`](crate::Error::is_invalid) if
+    /// the session belongs to another node or scope, or if [`ttl`](Self::ttl) or
     /// [`end_on_crash`](Self::end_on_crash) is set too.
     ///
     /// ```

@@ -58,6 +58,7 @@ mod loops;
 mod lost_data;
 mod members;
 mod message_sizes;
+mod misleading_errors;
 mod names;
 mod operations;
 mod ordinary_code;

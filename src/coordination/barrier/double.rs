@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::wait_for_event;
-use crate::api::call::{Call, CallContext};
+use crate::api::call::{Call, CallContext, SET_LONGER_TIMEOUT};
 use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store, run_fenced};
 use crate::base::ids::Revision;
 use crate::coordination::acquire::Acquire;
@@ -96,7 +96,9 @@ impl DoubleBarrier {
                 };
                 sessions.wait(context, attempt).await.map_err(Error::without_effect)
             };
-            Call::new(&store, enter).waits_until("all participants had entered")
+            Call::new(&store, enter)
+                .waits_until("all participants had entered")
+                .refuse_zero_timeout(SET_LONGER_TIMEOUT)
         })
     }
 
@@ -335,7 +337,9 @@ impl BarrierGuard {
             keys.wait_until_all_left(opened_at).await?;
             Ok(was_in)
         };
-        Call::new(&store, leave).waits_until("all participants had left")
+        Call::new(&store, leave)
+            .waits_until("all participants had left")
+            .refuse_zero_timeout(SET_LONGER_TIMEOUT)
     }
 }
 

@@ -26,7 +26,7 @@ use bytes::Bytes;
 
 pub use self::double::{BarrierGuard, DoubleBarrier};
 use super::wait_queue::set_barrier_key;
-use crate::api::call::Call;
+use crate::api::call::{Call, SET_LONGER_TIMEOUT};
 use crate::api::watch::Watch;
 use crate::api::{Event, KeyValue, ReservedKind, Session, Store, map_missing_lease, session_lease};
 use crate::base::ids::{LeaseId, Revision};
@@ -140,7 +140,8 @@ impl Barrier {
         let store = self.store.clone();
         let key = self.key();
         Call::new(&self.store, async move |_| pass(store, key?).await)
-            .waits_until("the barrier was released")
+            .waits_until("this caller had passed the barrier")
+            .refuse_zero_timeout(SET_LONGER_TIMEOUT)
     }
 }
 

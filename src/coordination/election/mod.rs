@@ -197,7 +197,7 @@ impl Election {
             let contenders = election.contender_query();
             let campaign = async move |context| election.elect(value, options, context).await;
             let call = Call::new(contenders.store(), campaign);
-            contenders.explain(call.waits_until("this caller was elected"), own_lease)
+            contenders.explain(wait_until_elected(call), own_lease)
         })
     }
 
@@ -221,8 +221,8 @@ impl Election {
     /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn campaign_with_lease(&self, lease: LeaseId, value: impl IntoBytes) -> Call<LeasedKey> {
-        wait_with_lease(&self.store, &self.name, lease, Some(value.into_bytes()))
-            .waits_until("this caller was elected")
+        let value = Some(value.into_bytes());
+        wait_until_elected(wait_with_lease(&self.store, &self.name, lease, value))
     }
 
     /// Returns whether this node or client leads the election, without I/O.
@@ -385,6 +385,11 @@ impl Election {
             };
         }
     }
+}
+
+fn wait_until_elected<T: 'static>(campaign: Call<T>) -> Call<T> {
+    let remedy = "set a longer timeout, or call `leader` to see whether there is a leader";
+    campaign.waits_until("this caller was elected").refuse_zero_timeout(remedy)
 }
 
 fn priority_suffix(marker: char, priority: u32) -> String {

@@ -74,8 +74,7 @@ fn a_candidate_leads_when_all_before_it_have_gone() {
     store.revoke(sessions[0].lease()).wait().unwrap();
     let third = notify_and_poll(&node, &mut third).unwrap().unwrap();
     assert!(first.is_lost() && !third.is_lost() && third.token() > first.token(), "REC-25");
-    let other =
-        store.election("ee").campaign("").session(&sessions[1]).timeout(Duration::ZERO).wait();
+    let other = store.election("ee").campaign("").session(&sessions[1]).timeout(secs(1)).wait();
     assert!(!other.unwrap().is_lost(), "REC-26");
 }
 
@@ -200,8 +199,7 @@ fn data_in_the_directory_is_no_candidate() {
     assert_eq!(election.leader().wait().unwrap(), None);
     let mut observer = election.observe().wait().unwrap();
     for round in 0..2_u8 {
-        let lead =
-            election.campaign("one").session(&session).timeout(Duration::ZERO).wait().unwrap();
+        let lead = election.campaign("one").session(&session).timeout(secs(1)).wait().unwrap();
         lead.store().txn().then(Op::put("e/last", vec![round])).wait().unwrap();
         assert_eq!(election.leader().wait().unwrap().unwrap().token, lead.token());
         assert!(!lead.outranked().wait_timeout(Duration::ZERO));

@@ -17,7 +17,7 @@ use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, keep_role};
 use super::wait_queue::{
     ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
 };
-use crate::api::call::{Call, CallContext};
+use crate::api::call::{Call, CallContext, SET_LONGER_TIMEOUT};
 use crate::api::{ReservedKind, SessionRef, Store};
 use crate::base::ids::LeaseId;
 use crate::coordination::name::ObjectName;
@@ -184,7 +184,9 @@ impl Lock {
     /// - The errors of [`Put`](crate::kv::Put). If the outcome is unknown, the key may exist:
     ///   repeat the call, or revoke the lease.
     pub fn acquire_with_lease(&self, lease: LeaseId) -> Call<LeasedKey> {
-        wait_with_lease(&self.store, &self.name, lease, None).waits_until("the lock was acquired")
+        wait_with_lease(&self.store, &self.name, lease, None)
+            .waits_until("the lock was acquired")
+            .refuse_zero_timeout(SET_LONGER_TIMEOUT)
     }
 
     /// Returns the holder and the waiting callers, with the names of their members.

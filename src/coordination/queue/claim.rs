@@ -6,7 +6,7 @@ use super::consumer::Consumer;
 use super::job::Job;
 use super::listing::is_paused;
 use super::{Queue, short_millis, ttl_millis};
-use crate::api::call::{Call, CallContext, LazyCall, impl_call};
+use crate::api::call::{Call, CallContext, LazyCall, REMOVE_TIMEOUT, impl_call};
 use crate::api::{KeyRange, RangeRead, Session, SessionRef, run_fenced};
 use crate::coordination::session_source::{
     SessionKind, SessionOptions, SessionSource, repeat_after_timeout,
@@ -20,7 +20,8 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     ///
     /// Most programs use [`work`](Self::work) instead.
     pub fn claim(&self) -> Claim<Job<T>> {
-        self.claim_call("a job was ready", async |queue, context, sessions, options| {
+        let remedy = "to claim a job without waiting, call `try_claim`";
+        self.claim_call("a job was claimed", remedy, async |queue, context, sessions, options| {
             let context = context.for_retries();
             let attempt = |session_ref| {
                 let claim = queue.claim_next(&context, session_ref, options);
@@ -34,7 +35,8 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     ///
     /// The result is linearizable. The call writes nothing if no job is ready.
     pub fn try_claim(&self) -> Claim<Option<Job<T>>> {
-        self.claim_call("the attempt completed", async |queue, context, sessions, options| {
+        let goal = "the attempt completed";
+        self.claim_call(goal, REMOVE_TIMEOUT, async |queue, context, sessions, options| {
             let queue = &queue;
             let context = &context;
             let has_job = || run_fenced(&queue.store, queue.has_job(context));
@@ -49,6 +51,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     fn claim_call<R: 'static, F: Future<Output = Result<R>> + Send + 'static>(
         &self,
         goal: &'static str,
+        zero_timeout_remedy: &'static str,
         claim: impl FnOnce(Self, CallContext, SessionSource, ClaimOptions) -> F + Send + 'static,
     ) -> Claim<R> {
         let queue = self.clone();
@@ -60,7 +63,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
                 Consumer::check(&queue.store, queue.directory()?, options)?;
                 claim(queue, context, sessions, options).await
             };
-            Call::new(&store, steps).waits_until(goal)
+            Call::new(&store, steps).waits_until(goal).refuse_zero_timeout(zero_timeout_remedy)
         });
         Claim { call }
     }

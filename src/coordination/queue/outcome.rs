@@ -110,7 +110,9 @@ impl<T: ?Sized> Queue<T> {
     /// - the errors of [`Get`](crate::kv::Get)
     pub fn outcome(&self, job: impl Into<Receipt>) -> Call<Outcome> {
         let reader = OutcomeReader::new(self, job.into());
-        Call::new(&self.store, async move |_| reader?.wait().await).waits_until("the job ended")
+        Call::new(&self.store, async move |_| reader?.wait().await)
+            .waits_until("the outcome of the job was known")
+            .refuse_zero_timeout("to read an outcome without waiting, call `try_outcome`")
     }
 
     /// Like [`outcome`](Self::outcome), but returns `None` if the job has not ended yet.

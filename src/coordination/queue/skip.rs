@@ -7,7 +7,7 @@ use std::future::poll_fn;
 
 use super::listing::repeat_if_compacted;
 use super::{JobInfo, Queue};
-use crate::api::call::Call;
+use crate::api::call::{Call, SET_LONGER_TIMEOUT};
 use crate::state_machine::queue::JobState;
 
 impl<T: ?Sized> Queue<T> {
@@ -69,6 +69,6 @@ impl<T: ?Sized> Queue<T> {
                 }
             }
         });
-        skip.waits_until("the job was delayed")
+        skip.waits_until("the job was delayed").refuse_zero_timeout(SET_LONGER_TIMEOUT)
     }
 }

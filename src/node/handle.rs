@@ -596,6 +596,12 @@ impl Node {
         BlockingCall::new(move || shared.leave(timeout))
     }
 
+    /// Sets the error for the requests after a [shutdown](Self::shut_down) by a dropped owner.
+    #[cfg(feature = "test-util")]
+    pub(crate) fn record_drop(&self, reason: &'static str) {
+        self.shared.record_drop(reason);
+    }
+
     /// Ends this node in the same way as a drop, even if other references to the node exist.
     #[cfg(feature = "test-util")]
     pub(crate) fn shut_down(&self, timeout: Duration) -> Result<()> {
@@ -642,7 +648,9 @@ impl Drop for NodeOwner {
         // Do not wait for the threads again if a call to `close` has already timed out on them.
         let was_closed = threads.as_ref().is_none_or(Threads::are_joining);
         drop(threads);
-        self.shared.is_dropped.store(!was_closed, Ordering::Release);
+        self.shared.record_drop(
+            "the node was dropped: keep its `Node` or `Replica` while you use its store",
+        );
         let timeout = if was_closed { Duration::ZERO } else { DROP_TIMEOUT };
         let cluster = self.shared.ids.cluster();
         let member = &*self.shared.name;

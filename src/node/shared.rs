@@ -114,8 +114,8 @@ pub(super) struct NodeShared {
     pub(super) caller_state: Arc<CallerState>,
     /// The reason why the node has halted. It is set at most once.
     pub(super) halted: OnceLock<Arc<Error>>,
-    /// Whether the host has dropped the node without closing it.
-    pub(super) is_dropped: AtomicBool,
+    /// The text of the error for requests, if the host has dropped the node without closing it.
+    pub(super) drop_reason: OnceLock<&'static str>,
     pub(super) is_closing: AtomicBool,
     /// The number of [`TimeoutSuspension`](super::TimeoutSuspension)s that exist.
     pub(super) timeout_suspensions: AtomicU64,
@@ -265,7 +265,7 @@ impl NodeShared {
             unmerged: opened.unmerged,
             backup_lock: Mutex::new(()),
             halted: OnceLock::new(),
-            is_dropped: AtomicBool::new(false),
+            drop_reason: OnceLock::new(),
             is_closing: AtomicBool::new(false),
             timeout_suspensions: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
@@ -478,13 +478,17 @@ impl NodeShared {
 
     /// Returns the error for requests to a node that is closed, dropped or halted.
     pub(super) fn shutdown_error(&self) -> Error {
-        match self.halted.get() {
-            Some(cause) => Error::halted(cause),
-            None if self.is_dropped.load(Ordering::Acquire) => Error::new(
-                ErrorKind::Closed,
-                "the node was dropped: keep its `Node` or `Replica` while you use its store",
-            ),
-            None => Error::closed(),
+        match (self.halted.get(), self.drop_reason.get()) {
+            (Some(cause), _) => Error::halted(cause),
+            (None, Some(reason)) => Error::new(ErrorKind::Closed, *reason),
+            (None, None) => Error::closed(),
+        }
+    }
+
+    /// Records why the node is about to shut down, unless it has ended already.
+    pub(super) fn record_drop(&self, reason: &'static str) {
+        if !self.has_ended() {
+            self.drop_reason.get_or_init(|| reason);
         }
     }
 

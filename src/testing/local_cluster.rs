@@ -571,6 +571,7 @@ impl Drop for LocalClusterShared {
     fn drop(&mut self) {
         let nodes = Vec::from_iter(self.members.lock().values().map(|member| member.node.clone()));
         for node in nodes {
+            node.record_drop("the `LocalCluster` was dropped: keep it while you use its stores");
             // Ignore a timeout: the node's blocked thread ends once it is unblocked.
             let _ = node.shut_down(TIMEOUT);
         }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate::{Error, ErrorKind, WriteOutcome};
+use quorate::{Access, Error, ErrorKind, LocalCluster, WriteOutcome};
 
-use super::cluster::TIMEOUT;
+use super::cluster::{SOON, TIMEOUT};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -63,4 +63,39 @@ async fn a_waiting_call_refuses_a_timeout_of_zero(via: Via) -> anyhow::Result<()
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert_eq!(after, before.next(), "a refused call has written");
     Ok(())
+}
+
+/// `ERR-33`
+#[test]
+fn the_stores_of_a_dropped_local_cluster_name_the_cause() -> anyhow::Result<()> {
+    let cluster = LocalCluster::open(3).wait()?;
+    let store = cluster.store(0)?;
+    let node = cluster.node(1)?;
+    let stopped = cluster.store(2)?;
+    let client = cluster.client("worker", Access::all()).wait()?;
+    cluster.stop(2).wait()?;
+    drop(cluster);
+
+    let cause = "the `LocalCluster` was dropped";
+    for error in [
+        store.put("k", "v").wait().unwrap_err(),
+        store.get("k").serializable().wait().unwrap_err(),
+        store.lock("l").acquire().wait().unwrap_err(),
+        store.watch("k").start().unwrap_err(),
+        node.wait_ready(TIMEOUT).wait().unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::Closed);
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+    assert_eq!(stopped.get("k").wait().unwrap_err().to_string(), "the node is closed");
+
+    // A client reports the cause once it has tried to connect again.
+    let started = std::time::Instant::now();
+    loop {
+        let error = client.get("k").timeout(SOON).wait().unwrap_err();
+        if error.to_string().contains(cause) {
+            return Ok(());
+        }
+        assert!(started.elapsed() < TIMEOUT, "{error}");
+    }
 }

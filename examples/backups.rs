@@ -54,7 +54,7 @@ async fn main() -> Fallible {
 
     let five_are_done = async {
         let store = node.store();
-        let mut changes = store.watch(..).start()?;
+        let mut changes = store.watch(..).include_reserved().start()?;
         while store.schedules().get("backup").await?.is_none_or(|schedule| schedule.runs < 5)
             || !store.queue("backups").counts().await?.is_empty()
         {

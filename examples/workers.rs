@@ -48,8 +48,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let worker = jobs.work(square).max_attempts(2).time_limit(Duration::from_secs(30));
         workers.push((worker.handle(), tokio::spawn(worker)));
     }
-    // A service would run its workers `until` it shuts down.
-    let mut changes = store.watch(..).start()?;
+    // A service would run its workers `until` it shuts down. The keys of jobs are reserved.
+    let mut changes = store.watch(..).include_reserved().start()?;
     while !jobs.counts().await?.is_empty() {
         changes.next().await.transpose()?;
     }

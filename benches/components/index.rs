@@ -128,7 +128,7 @@ fn range(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>
     group.bench_function("mvcc", |bench| {
         let reader = store.borrow().reader();
         bench.iter_batched(
-            || Query { limit: 1000, ..Query::new(KeyRange::from(nth_key(&mut nth)..)) },
+            || Query { limit: 1000, ..Query::of_data(KeyRange::from(nth_key(&mut nth)..)) },
             |query| black_box(reader.query(&query).unwrap()),
             BatchSize::SmallInput,
         );
@@ -139,7 +139,7 @@ fn count(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>
     let mut group = criterion.benchmark_group("index/count-100000");
     group.bench_function("mvcc", |bench| {
         let reader = store.borrow().reader();
-        let query = Query { count_only: true, ..Query::new(KeyRange::prefix("dir3/")) };
+        let query = Query { count_only: true, ..Query::of_data(KeyRange::prefix("dir3/")) };
         let count = || reader.query(black_box(&query)).unwrap().count;
         assert_eq!(count(), KEYS / 10, "the prefix must contain a tenth of the keys");
         bench.iter(count);

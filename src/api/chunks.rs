@@ -6,6 +6,9 @@
 //!
 //! The first chunk is small, so that it is available soon. The size then doubles with every chunk
 //! up to a limit.
+//!
+//! The request for a chunk has no option to skip reserved keys. So the reader removes them from
+//! each page, and continues after the reserved keys of the scope in which the page ends.
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +27,9 @@ use crate::api::call::{FromResponse, MethodCall, PendingResponse, Steps, impl_ca
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::Result;
-use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, MvccReader, RevisionPin};
+use crate::mvcc::{
+    KeyRange, KeyValue, KeyValues, MissingValues, MvccReader, ReservedKeys, RevisionPin,
+};
 use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 
 /// The number of keys in the first chunk.
@@ -81,6 +86,7 @@ pub(crate) struct ChunksQuery {
     first: ChunkQuery,
     /// The maximum number of keys in any chunk.
     max_keys: usize,
+    skips_reserved: bool,
 }
 
 /// The chunks of a range. Created by [`Store::chunks`].
@@ -128,6 +134,7 @@ pub struct RangeChunks {
     query: ChunkQuery,
     /// The maximum number of keys in any chunk.
     max_keys: usize,
+    reserved: ReservedKeys,
     /// Keeps the revision readable on a node. `None` on a client, and after the last key.
     pin: Option<RevisionPin>,
     state: ChunksState,
@@ -156,7 +163,7 @@ impl ChunksQuery {
             max_bytes: DEFAULT_CHUNK_BYTES,
             keys_only: false,
         };
-        Self { first, max_keys: DEFAULT_CHUNK_KEYS }
+        Self { first, max_keys: DEFAULT_CHUNK_KEYS, skips_reserved: true }
     }
 
     fn stream(&self, store: &Store, revision: Revision, state: ChunksState) -> RangeChunks {
@@ -165,6 +172,7 @@ impl ChunksQuery {
             revision,
             query: ChunkQuery { at: Some(revision), ..self.first.clone() },
             max_keys: self.max_keys,
+            reserved: ReservedKeys::of_request(&self.first.range, self.skips_reserved),
             pin: None,
             state,
         }
@@ -181,6 +189,13 @@ impl ChunkedRead {
     /// Returns keys without their values. Revisions, versions and leases are still returned.
     pub fn keys_only(mut self) -> Self {
         self.call.method_mut().query.first.keys_only = true;
+        self
+    }
+
+    /// Also returns the reserved keys, like
+    /// [`RangeRead::include_reserved`](crate::kv::RangeRead::include_reserved).
+    pub fn include_reserved(mut self) -> Self {
+        self.call.method_mut().query.skips_reserved = false;
         self
     }
 
@@ -292,7 +307,7 @@ impl RangeChunks {
         if let Some(pin) = &self.pin {
             // Fails if the node has shut down.
             let reader = self.store.reader()?;
-            return Ok(match read_chunk(reader, pin, &self.query)? {
+            return Ok(match read_chunk(reader, pin, &self.query, self.reserved)? {
                 (page, None) => ChunksState::Received(page),
                 (page, Some(missing)) => {
                     ChunksState::Loading(page, self.store.request_values(missing, None)?)
@@ -307,11 +322,8 @@ impl RangeChunks {
             .map(ChunksState::Requested)
     }
 
-    /// Prepares the query for the chunk after `page`, and returns the keys of `page`.
-    ///
-    /// Returns `None` if the page is empty, which ends the stream.
-    fn advance(&mut self, page: ChunkPage) -> Option<Vec<KeyValue>> {
-        self.query.after = Some(Bytes::copy_from_slice(page.kvs.last()?.key()));
+    /// Prepares the query for the chunk after `page`, and returns the selected keys of `page`.
+    fn advance(&mut self, mut page: ChunkPage) -> Vec<KeyValue> {
         self.query.max_keys = if page.kvs.len() < self.query.max_keys {
             // The page is short because it hit the byte limit, or because the range has ended.
             // Later entries probably have a similar size, so request only this many keys next time.
@@ -319,18 +331,36 @@ impl RangeChunks {
         } else {
             self.query.max_keys.saturating_mul(2).min(self.max_keys)
         };
-        if page.more {
+        self.query.after = remove_skipped(&mut page, &self.query.range, self.reserved);
+        if self.query.after.is_some() {
             self.state = ChunksState::Returned;
         }
-        Some(self.store.scope().strip_kvs(page.kvs))
+        self.store.scope().strip_kvs(page.kvs)
     }
 }
 
+/// Removes the keys that the read skips from `page`.
+///
+/// Returns the key after which the next page of `range` begins, or `None` after the last page.
+pub(super) fn remove_skipped(
+    page: &mut ChunkPage,
+    range: &KeyRange,
+    reserved: ReservedKeys,
+) -> Option<Bytes> {
+    let last = page.kvs.last().filter(|_| page.more);
+    let after = last.map(|last| reserved.resume_after(last.key()));
+    page.kvs.retain(|kv| !reserved.skips(kv.key()));
+    after.filter(|after| range.contains(after))
+}
+
 /// Reads one chunk at the pinned revision. Also returns which values must still be read from disk.
+///
+/// The page still contains the skipped keys, but needs none of their values from the disk.
 pub(crate) fn read_chunk(
     reader: &MvccReader,
     pin: &RevisionPin,
     query: &ChunkQuery,
+    reserved: ReservedKeys,
 ) -> Result<(ChunkPage, Option<MissingValues>)> {
     let max_keys = query.max_keys.max(1);
     let mut kvs = Vec::<KeyValue>::new();
@@ -340,9 +370,10 @@ pub(crate) fn read_chunk(
         let after = kvs.last().map(KeyValue::key).or(query.after.as_deref());
         let part = pin.chunk(&query.range, after, wanted)?;
         let is_last = part.len() < wanted;
-        kvs.extend(
-            part.into_iter().map(|kv| if query.keys_only { kv.without_value() } else { kv }),
-        );
+        kvs.extend(part.into_iter().map(|kv| {
+            let is_wasted_read = kv.lacks_value() && reserved.skips(kv.key());
+            if query.keys_only || is_wasted_read { kv.without_value() } else { kv }
+        }));
         if is_last {
             break;
         }
@@ -370,11 +401,17 @@ impl Stream for RangeChunks {
     type Item = Result<Vec<KeyValue>>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let page = ready!(self.poll_page(context));
-        let chunk = match page {
-            Ok(Some(page)) => self.advance(page).map(Ok),
-            Ok(None) => None,
-            Err(error) => Some(Err(error)),
+        let chunk = loop {
+            match ready!(self.poll_page(context)) {
+                Ok(Some(page)) => {
+                    let kvs = self.advance(page);
+                    if !kvs.is_empty() {
+                        break Some(Ok(kvs));
+                    }
+                }
+                Ok(None) => break None,
+                Err(error) => break Some(Err(error)),
+            }
         };
         if self.is_terminated() {
             self.pin = None;

@@ -18,7 +18,7 @@ use super::{Scope, Store, Watch, Watcher};
 use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::base::vec_map::{VecMap, VecSet};
 use crate::error::{Error, Result};
-use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage, RevisionPin};
+use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage, ReservedKeys, RevisionPin};
 use crate::requests::{
     ChunkQuery, Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response,
 };
@@ -89,7 +89,7 @@ impl Store {
     ) -> Result<Steps<Response>> {
         let reader = self.fresh_reader(freshness, timeout).await?;
         let pinned = pin.take().map_or_else(|| reader.pin(query.at), Ok)?;
-        let (page, missing) = read_chunk(reader, &pinned, query)?;
+        let (page, missing) = read_chunk(reader, &pinned, query, ReservedKeys::Included)?;
         *pin = page.more.then_some(pinned);
         Ok(self.finish_read(page, missing, None, |_, page| Response::Chunk(page)))
     }
@@ -106,7 +106,8 @@ impl Store {
     async fn await_revision(self, revision: Revision) -> Result<Response> {
         while self.info().revision < revision {
             // Watch all keys, because a change to any key can advance the store to `revision`.
-            let mut watcher = self.watch(KeyRange::all()).from_revision(revision).start()?;
+            let watch = self.watch(KeyRange::all()).include_reserved();
+            let mut watcher = watch.from_revision(revision).start()?;
             poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
         }
         Ok(Response::Done)

@@ -198,6 +198,9 @@ impl From<Get> for Op {
 /// order by default. The whole response is held in memory. If the range may be large, set a
 /// [`limit`](Self::limit), or read it in chunks with [`Store::chunks`].
 ///
+/// The read skips the keys of locks, queues and similar types: see
+/// [`include_reserved`](Self::include_reserved).
+///
 /// The read runs on the caller's thread. Its future lets other tasks run after every few thousand
 /// keys, and dropping it ends the read.
 ///
@@ -324,8 +327,21 @@ impl RangeRead {
         self
     }
 
-    pub(super) fn skip_reserved(mut self) -> Self {
-        self.query().skips_reserved = true;
+    /// Also returns and counts the [reserved](crate::KeyValue::is_reserved) keys of the range.
+    ///
+    /// Locks, elections, queues and similar types keep their state in such keys. By default, a read
+    /// skips them, unless its range starts at a reserved key. The option is for tools that show the
+    /// whole store. Do not write or delete the keys that it adds.
+    ///
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// let guard = store.lock("stock").acquire().wait()?;
+    /// assert_eq!(store.range(..).wait()?.count, 0);
+    /// assert_eq!(store.range(..).include_reserved().wait()?.kvs[0].key(), guard.key());
+    /// # Ok::<(), quorate::Error>(())
+    /// ```
+    pub fn include_reserved(mut self) -> Self {
+        self.query().skips_reserved = false;
         self
     }
 

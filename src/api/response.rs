@@ -91,7 +91,8 @@ pub struct RangeResponse {
     pub kvs: Vec<KeyValue>,
     /// Whether the limit has cut off some keys.
     pub more: bool,
-    /// The number of keys in the range, regardless of the limit and the filters.
+    /// The number of keys in the range, regardless of the limit and the filters. Reserved keys that
+    /// the read [skips](crate::kv::RangeRead::include_reserved) do not count.
     pub count: u64,
 }
 

@@ -161,7 +161,7 @@ impl Store {
     /// Reads the keys of `range`: see [`RangeRead`].
     #[doc(alias("list", "scan"))]
     pub fn range(&self, range: impl Into<KeyRange>) -> RangeRead {
-        RangeRead { call: MethodCall::new(self, Read::new(Query::new(range.into()))) }
+        RangeRead { call: MethodCall::new(self, Read::new(Query::of_data(range.into()))) }
     }
 
     /// Reads the keys of `range` in chunks, all at one revision: see [`ChunkedRead`].
@@ -282,13 +282,7 @@ impl Store {
 
     /// Creates a copy of a range that stays up to date: see [`Cache`](crate::watch::Cache).
     pub fn cache(&self, range: impl Into<KeyRange>) -> CacheBuilder {
-        let range = range.into();
-        self.cache_of(self.watch(range.clone()), range)
-    }
-
-    /// Creates a cache that follows `watch`, which must be a watch of `range`.
-    pub(super) fn cache_of(&self, watch: Watch, range: KeyRange) -> CacheBuilder {
-        CacheBuilder { call: CacheCall::new(self, watch, range) }
+        CacheBuilder { call: CacheCall::new(self, range.into()) }
     }
 
     /// Hashes the data of this member, to compare it with other members: see [`HashRead`].

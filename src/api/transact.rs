@@ -142,6 +142,7 @@ pub struct Transact<F> {
 struct TransactOptions {
     isolation: Isolation,
     max_attempts: u32,
+    skips_reserved: bool,
     timeout: Option<Duration>,
     /// Whether the calling thread blocks, and so can write the log for the node.
     is_blocking: bool,
@@ -176,6 +177,7 @@ where
     let options = Arc::new(Mutex::new(TransactOptions {
         isolation: Isolation::default(),
         max_attempts: MAX_ATTEMPTS,
+        skips_reserved: true,
         timeout: None,
         is_blocking: false,
     }));
@@ -192,11 +194,12 @@ where
     F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     E: From<Error>,
 {
-    let TransactOptions { isolation, max_attempts, timeout, .. } = *options.lock();
+    let TransactOptions { isolation, max_attempts, skips_reserved, timeout, .. } = *options.lock();
     let max_attempts = max_attempts.max(1);
     let mut pacing = Pacing::new(&store, timeout);
     for attempts in 1..=max_attempts {
         let mut tx = pacing.begin().await?;
+        tx.skips_reserved = skips_reserved;
         let attempt = body.clone();
         let result = attempt(&mut tx).await;
         if result.is_err() {
@@ -254,6 +257,13 @@ where
     /// Sets the maximum number of times that the function runs. The default is 256, the minimum 1.
     pub fn max_attempts(self, attempts: u32) -> Self {
         self.options.lock().max_attempts = attempts;
+        self
+    }
+
+    /// Makes [`Transaction::range`] also return the reserved keys, like
+    /// [`RangeRead::include_reserved`](crate::kv::RangeRead::include_reserved).
+    pub fn include_reserved(self) -> Self {
+        self.options.lock().skips_reserved = false;
         self
     }
 

@@ -117,8 +117,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// transaction, see [`Transaction::typed`](crate::txn::Transaction::typed).
 ///
 /// The handle reaches the same keys as the [`Store`] that it was created from, which may be
-/// [scoped](crate::Store::scoped). Its ranges, caches and watchers skip
-/// [reserved](KeyValue::is_reserved) keys, unless their range starts at such a key.
+/// [scoped](crate::Store::scoped).
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -211,10 +210,6 @@ pub struct TypedRangeResponse<T> {
     /// Whether the limit has cut off some keys.
     pub more: bool,
     /// The number of keys in the range, regardless of the limit and the filters.
-    ///
-    /// If `more` is true, the count includes the [reserved](KeyValue::is_reserved) keys, because a
-    /// page does not examine the keys after it. Otherwise the count excludes them.
-    /// [`count_only`](TypedRead::count_only) examines all keys.
     pub count: u64,
 }
 
@@ -253,7 +248,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// A value that cannot be decoded is a [`DecodeError`] in the response, and hides no other key.
     /// Use an untyped read for [`keys_only`](RangeRead::keys_only), which has no values to decode.
     pub fn range(&self, range: impl Into<KeyRange>) -> TypedRead<RangeRead, TypedRangeResponse<T>> {
-        let read = self.store.range(range).skip_reserved();
+        let read = self.store.range(range);
         TypedRead::new(read, &self.codec, |codec, response| decode_range(&**codec, response))
     }
 
@@ -264,13 +259,12 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Watches a key or a range: see [`TypedWatch`].
     pub fn watch(&self, range: impl Into<KeyRange>) -> TypedWatch<T, C> {
-        TypedWatch::new(self.store.watch(range).skip_reserved(), self.shared_codec())
+        TypedWatch::new(self.store.watch(range), self.shared_codec())
     }
 
     /// Creates a copy of a range that stays up to date: see [`TypedCache`].
     pub fn cache(&self, range: impl Into<KeyRange>) -> TypedRead<CacheBuilder, TypedCache<T, C>> {
-        let range = range.into();
-        let cache = self.store.cache_of(self.store.watch(range.clone()).skip_reserved(), range);
+        let cache = self.store.cache(range);
         TypedRead::new(cache, &self.codec, |codec, cache| {
             Ok(TypedCache::new(cache?, Arc::clone(codec)))
         })

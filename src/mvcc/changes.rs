@@ -21,7 +21,7 @@ use super::record::{Position, Record};
 use super::{KeyValue, KeyValues, MvccReader};
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::base::ids::Revision;
-use crate::mvcc::KeyRange;
+use crate::mvcc::{KeyRange, ReservedKeys};
 
 /// The number of records to fetch from the history at a time.
 const CHUNK_RECORDS: usize = 256;
@@ -177,16 +177,16 @@ impl fmt::Debug for Event {
 pub struct EventFilter {
     pub no_puts: bool,
     pub no_deletes: bool,
-    /// Whether to [skip](super::is_skipped) reserved keys.
+    /// Whether the query asks to skip reserved keys. [`Self::reserved_keys`] has the decision.
     pub no_reserved: bool,
 }
 
 impl_encode!(struct EventFilter { no_puts, no_deletes, no_reserved });
 
 impl EventFilter {
-    /// Returns whether a watcher of `range` omits `key`, both from events and from key listings.
-    pub fn skips_key(self, range: &KeyRange, key: &[u8]) -> bool {
-        self.no_reserved && super::is_skipped(range, key)
+    /// Returns whether a watcher of `range` has reserved keys in its events and its listings.
+    pub fn reserved_keys(self, range: &KeyRange) -> ReservedKeys {
+        ReservedKeys::of_request(range, self.no_reserved)
     }
 
     fn matches(self, record: &Record) -> bool {
@@ -392,6 +392,7 @@ impl MvccReader {
 /// Collects the events of a query.
 struct ChangeCollector<'a> {
     query: &'a ChangesQuery<'a>,
+    reserved: ReservedKeys,
     index: &'a KeyIndex,
     events: Vec<Event>,
     bytes: usize,
@@ -401,7 +402,8 @@ struct ChangeCollector<'a> {
 
 impl<'a> ChangeCollector<'a> {
     fn new(query: &'a ChangesQuery<'a>, index: &'a KeyIndex) -> Self {
-        Self { query, index, events: Vec::new(), bytes: 0, in_range: 0 }
+        let reserved = query.filter.reserved_keys(query.range);
+        Self { query, reserved, index, events: Vec::new(), bytes: 0, in_range: 0 }
     }
 
     /// Collects up to `max_records` of a merge that begins at `from`. Returns where to continue.
@@ -432,7 +434,7 @@ impl<'a> ChangeCollector<'a> {
                 continue;
             }
             self.in_range += 1;
-            if filter.matches(record) && !filter.skips_key(range, key) {
+            if filter.matches(record) && !self.reserved.skips(key) {
                 let event = self.build_event(record);
                 self.bytes += event.bytes();
                 self.events.push(event);

@@ -214,8 +214,8 @@ impl KeyValue {
 
     /// Returns whether the key is reserved: it belongs to a lock, a queue or a similar type.
     ///
-    /// Such a key contains the bytes `\xffquorate/`. Untyped ranges and watchers return it like any
-    /// other key, and typed ones skip it.
+    /// Such a key contains the bytes `\xffquorate/`. Ranges, watchers and caches skip it by
+    /// default: see [`RangeRead::include_reserved`](crate::kv::RangeRead::include_reserved).
     ///
     /// ```
     /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;

@@ -173,7 +173,7 @@ pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
 pub use self::record::{Position, Record, RecordFields, RecordPages};
 pub use self::reserved_keys::{
-    ERROR_PART, QUEUE_KIND, RESERVED_MARKER, RESULT_PART, SCHEDULE_KIND, VALUE_PART, is_skipped,
+    ERROR_PART, QUEUE_KIND, RESERVED_MARKER, RESULT_PART, ReservedKeys, SCHEDULE_KIND, VALUE_PART,
     reserved_prefix_len,
 };
 pub use self::scan::RangeScan;

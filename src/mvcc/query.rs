@@ -2,9 +2,9 @@
 //!
 //! They always apply in the same order: select the range, filter, sort, limit, hide values. The
 //! limit therefore applies to the keys that pass the filters, in the requested order. The count
-//! covers the whole range, except with [`Query::skips_reserved`].
+//! covers all selected keys. Skipped reserved keys are not selected.
 
-use super::{KeyValue, Record};
+use super::{KeyValue, Record, ReservedKeys};
 use crate::base::codec::impl_encode;
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
@@ -65,9 +65,7 @@ pub struct Query {
     pub keys_only: bool,
     /// Whether to return only the count. Takes precedence over `keys_only`.
     pub count_only: bool,
-    /// Whether to [skip](super::is_skipped) reserved keys. The result's `count` normally excludes
-    /// them too. But if `limit` cuts off keys, the scan counts the remaining keys without examining
-    /// them, so `count` includes reserved keys.
+    /// Whether the query asks to skip reserved keys. [`Self::reserved_keys`] has the decision.
     pub skips_reserved: bool,
 }
 
@@ -80,13 +78,14 @@ pub struct RangePage {
     pub kvs: Vec<KeyValue>,
     /// Whether the limit has cut off some keys.
     pub more: bool,
-    /// The number of live keys in the range, regardless of the limit and the filters.
+    /// The number of selected live keys, regardless of the limit and the filters.
     pub count: u64,
 }
 
 impl_encode!(struct RangePage { revision, kvs, more, count });
 
 impl Query {
+    /// Returns a query for all keys of `range`, including the reserved keys.
     pub fn new(range: KeyRange) -> Self {
         Self {
             range,
@@ -100,6 +99,16 @@ impl Query {
             count_only: false,
             skips_reserved: false,
         }
+    }
+
+    /// Returns a query for the data of the application in `range`, as the public API reads it.
+    pub fn of_data(range: KeyRange) -> Self {
+        Self { skips_reserved: true, ..Self::new(range) }
+    }
+
+    /// Returns whether the query selects the reserved keys of its range.
+    pub fn reserved_keys(&self) -> ReservedKeys {
+        ReservedKeys::of_request(&self.range, self.skips_reserved)
     }
 
     /// Fails if the query is invalid, for example because the key is empty.
@@ -119,7 +128,7 @@ impl Query {
 
     pub(super) fn has_filters(&self) -> bool {
         let none = RevisionBounds::default();
-        self.skips_reserved || self.mod_revision != none || self.create_revision != none
+        self.mod_revision != none || self.create_revision != none
     }
 
     /// Returns whether `record` passes the `mod_revision` and `create_revision` filters.

@@ -1,6 +1,8 @@
-//! The parts of reserved keys that the store recognizes.
+//! The parts of reserved keys that the store recognizes, and the rule by which reads skip them.
 //!
 //! `state_machine/reserved.rs` has the layout of these keys, and builds them from these constants.
+
+use bytes::Bytes;
 
 use super::KeyRange;
 
@@ -32,11 +34,43 @@ pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
     Some(at + RESERVED_MARKER.len())
 }
 
-/// Returns whether to leave out `key` when reading `range` without reserved keys.
-///
-/// If `range` itself starts at a reserved key, the caller wants such keys, so none is left out.
-pub fn is_skipped(range: &KeyRange, key: &[u8]) -> bool {
-    reserved_prefix_len(key).is_some() && reserved_prefix_len(range.start()).is_none()
+/// Whether a read or a watcher returns the reserved keys of its range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReservedKeys {
+    Included,
+    Skipped,
+}
+
+impl ReservedKeys {
+    /// Decides for a request for `range`, which asks to skip reserved keys if `asks_to_skip`.
+    ///
+    /// If the range itself starts at a reserved key, the caller wants such keys.
+    pub fn of_request(range: &KeyRange, asks_to_skip: bool) -> Self {
+        if asks_to_skip && reserved_prefix_len(range.start()).is_none() {
+            Self::Skipped
+        } else {
+            Self::Included
+        }
+    }
+
+    /// Returns whether the read leaves out `key`, which includes the prefix of its scope.
+    pub fn skips(self, key: &[u8]) -> bool {
+        self == Self::Skipped && reserved_prefix_len(key).is_some()
+    }
+
+    /// Returns the key after which an ascending read continues once it has examined `key`.
+    ///
+    /// After a skipped key, the read jumps over the reserved keys of that scope, because a queue
+    /// can have millions of them.
+    pub fn resume_after(self, key: &[u8]) -> Bytes {
+        match reserved_prefix_len(key) {
+            // The kinds are text, so all keys that the library writes are before this bound.
+            Some(len) if self == Self::Skipped => {
+                [&key[..len], &[u8::MAX]].concat().max(key.to_vec()).into()
+            }
+            _ => Bytes::copy_from_slice(key),
+        }
+    }
 }
 
 /// Returns whether `key` holds the state of a job, and not one of its values.

@@ -18,7 +18,7 @@ use super::index::live_count::LiveCount;
 use super::index::tree::Visitor;
 use super::index::{IndexReplaced, KeyIndex, WalkRange};
 use super::query::{Order, Query, RangePage, SortBy};
-use super::{KeyValue, NeedsValues, Record, VALUE_BATCH_BYTES, is_skipped};
+use super::{KeyValue, NeedsValues, Record, ReservedKeys, VALUE_BATCH_BYTES};
 use crate::base::ids::Revision;
 
 /// Adding a key to the heap, or taking one out, costs as much as examining this many keys.
@@ -49,10 +49,8 @@ pub struct RangeScan {
     /// The last key examined. The next step continues the walk over the index after this key.
     last_key: Option<Vec<u8>>,
     is_walk_complete: bool,
-    /// The number of live keys so far.
+    /// The number of live keys so far, without the skipped ones.
     count: usize,
-    /// The number of reserved keys that the query has skipped so far.
-    skipped: usize,
     /// The number of keys that have passed the filters so far. The scan may stop counting them at
     /// one more than the query's limit.
     matches: usize,
@@ -98,13 +96,12 @@ impl RangeScan {
             }
         }
 
-        let Self { count, skipped, matches, mut kvs, .. } = std::mem::take(self);
+        let Self { count, matches, mut kvs, .. } = std::mem::take(self);
         if query.sorts_by() != SortBy::Key {
             kvs.reverse();
         }
         let matches = if query.has_filters() { matches } else { count };
         let more = matches > limit && !query.count_only;
-        let count = if more { count } else { count - skipped };
         let revision = if at.changes == 0 { at.revision } else { at.revision.next() };
         Ok(Some(RangePage { revision, kvs, more, count: count as u64 }))
     }
@@ -150,7 +147,8 @@ impl RangeScan {
         }
 
         let span = WalkRange::ordered(&query.range, order).after(after.as_deref());
-        let mut visitor = ScanVisitor { scan: self, query, at, order, wanted, budget };
+        let reserved = query.reserved_keys();
+        let mut visitor = ScanVisitor { scan: self, query, reserved, at, order, wanted, budget };
         index.walk(&span, at.revision, &mut visitor)?;
         self.is_walk_complete = self.last_key.is_none();
         Ok(())
@@ -196,6 +194,7 @@ impl NeedsValues for RangeScan {
 struct ScanVisitor<'a> {
     scan: &'a mut RangeScan,
     query: &'a Query,
+    reserved: ReservedKeys,
     at: ReadPoint,
     order: Order,
     /// The number of keys to collect in the whole scan.
@@ -208,9 +207,6 @@ impl ScanVisitor<'_> {
     ///
     /// Once this is 0, the scan only counts the remaining keys, and does not examine them.
     fn needed_matches(&self) -> usize {
-        if self.query.skips_reserved && self.query.count_only {
-            return usize::MAX;
-        }
         // The result reports whether the limit has cut off keys. The total count ignores the
         // filters, so a filtered scan must look for one extra match to find that out.
         let extra = usize::from(self.query.has_filters() && !self.query.count_only);
@@ -220,7 +216,7 @@ impl ScanVisitor<'_> {
     fn collect(&mut self, leaf: &Leaf, slots: Range<usize>) {
         let query = self.query;
         let needed = self.needed_matches();
-        let live = leaf.live_records(slots, self.at);
+        let live = leaf.selected_records(slots, self.at, self.reserved);
         let mut records = SmallVec::<[&Record; LEAF_SLOTS]>::new();
         match self.order {
             Order::Ascending => records.extend(live),
@@ -229,11 +225,6 @@ impl ScanVisitor<'_> {
 
         let scan = &mut *self.scan;
         scan.count += records.len();
-        if query.skips_reserved {
-            let live = records.len();
-            records.retain(|record| !is_skipped(&query.range, record.key()));
-            scan.skipped += live - records.len();
-        }
         if query.has_filters() {
             records.retain(|record| query.matches_filters(record));
         }
@@ -270,7 +261,7 @@ impl Visitor for ScanVisitor<'_> {
         if self.needed_matches() > 0 {
             self.collect(leaf, slots.clone());
         } else {
-            self.scan.count += leaf.count_live(slots.clone(), self.at);
+            self.scan.count += leaf.count_live(slots.clone(), self.at, self.reserved);
         }
         *self.budget = self.budget.saturating_sub(slots.len());
         let last = if self.order == Order::Ascending { slots.max() } else { slots.min() };
@@ -284,10 +275,11 @@ impl Visitor for ScanVisitor<'_> {
     }
 
     fn visit_node(&mut self, count: &LiveCount) -> bool {
-        if self.needed_matches() > 0 {
+        let Some(live) = count.live_at(self.at.revision, self.reserved) else { return false };
+        // A node with only skipped keys has no match either, so a large queue costs no time.
+        if live > 0 && self.needed_matches() > 0 {
             return false;
         }
-        let Some(live) = count.live_at(self.at.revision) else { return false };
         self.scan.count += live;
         true
     }
@@ -358,6 +350,28 @@ mod tests {
     use super::*;
     use crate::base::ids::LeaseId;
     use crate::mvcc::{KeyRange, Mvcc};
+
+    /// KV-5, KV-20
+    #[test]
+    fn a_scan_examines_neither_the_keys_that_it_counts_nor_those_that_it_skips() {
+        const KEYS: u32 = 5_000;
+        let mut mvcc = Mvcc::new();
+        for number in 0..KEYS {
+            let name = number.to_be_bytes();
+            let job = [&b"a/\xffquorate/queue/q/"[..], &name].concat();
+            let data = [&b"b/"[..], &name].concat();
+            let lock = [&data[..], b"/\xffquorate/lock/l/1"].concat();
+            for key in [job, data, lock] {
+                mvcc.begin().put(&key, b"", LeaseId::new(0));
+            }
+        }
+        let all = Query::of_data(KeyRange::all());
+        for query in [Query { count_only: true, ..all.clone() }, Query { limit: 1, ..all }] {
+            let at = mvcc.revision().into();
+            let step = RangeScan::default().step(&mvcc.index, &query, at, &mut (3 * LEAF_SLOTS));
+            assert_eq!(step.unwrap().expect("the budget suffices").count, u64::from(KEYS));
+        }
+    }
 
     #[test]
     fn a_sort_keeps_only_the_best_keys_between_its_steps() {

@@ -194,7 +194,7 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
     let session = store.session(TTL).wait().unwrap();
     let guard = store.lock("granted").acquire().session(&session).wait().unwrap();
     let claimed = store.scoped("rw/").queue("q").claim().session(&session).wait().unwrap();
-    let before = cluster.store_at(0).range(..).wait().unwrap();
+    let before = cluster.store_at(0).range(..).include_reserved().wait().unwrap();
     for scope in ["no/", "w/"] {
         assert_denied(reads(&store.scoped(scope), &session), scope);
     }
@@ -215,7 +215,7 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
         claimed.ack().then(store.put("no/k", "")),
     ];
     assert_denied(partly, "");
-    let after = cluster.store_at(0).range(..).wait().unwrap();
+    let after = cluster.store_at(0).range(..).include_reserved().wait().unwrap();
     assert_eq!((after.kvs, after.header.revision), (before.kvs, before.header.revision));
     assert!(cluster.store_at(0).attributes().list("").wait().unwrap().is_empty());
 }
@@ -328,7 +328,7 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         let (cluster, _) = open_restricted(Via::Node);
         let (client, set_access) = client_with_changing_access(&cluster);
         let whole = cluster.store_at(0).scoped("rw/");
-        let count = || whole.range(..).wait().unwrap().count;
+        let count = || whole.range(..).include_reserved().wait().unwrap().count;
         let session = client.session(TTL).wait().unwrap();
         let before = count();
         let data = client.put("rw/data", "").lease(session.lease()).wait().unwrap().header;

@@ -29,7 +29,7 @@ fn a_cluster_begins_with_a_backup() {
     store.delete("b").wait().unwrap();
     let session = store.session(TTL).wait().unwrap();
     let guard = store.lock("l").acquire().session(&session).wait().unwrap();
-    let kept = store.range(..).wait().unwrap();
+    let kept = store.range(..).include_reserved().wait().unwrap();
     let made = old.at(0).backup(old.path("backup")).wait().unwrap();
     assert_eq!((made.revision, made.keys), (kept.header.revision, 2));
     let late = store.put("a", "lost").wait().unwrap();
@@ -39,7 +39,7 @@ fn a_cluster_begins_with_a_backup() {
     let new = open_restored(3, &old.path("backup"));
     for member in 0..3 {
         let store = new.store_at(member);
-        let read = store.range(..).wait().unwrap();
+        let read = store.range(..).include_reserved().wait().unwrap();
         assert_eq!(read.kvs, kept.kvs, "the revisions, versions or leases differ");
         assert!(read.header.revision.get() - late.header.revision.get() > 999_999_000_000);
         let past = store.get("a").at(kept.header.revision).wait().unwrap_err();

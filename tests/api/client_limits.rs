@@ -39,7 +39,7 @@ fn the_job_of_a_dropped_claim_returns_after_its_response_is_lost() {
     let mut poll = || claim.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(poll().is_pending());
     queue.enqueue("job").id("1").wait().unwrap();
-    let mut changes = store.watch(..).start().unwrap();
+    let mut changes = store.watch(..).include_reserved().start().unwrap();
     // The second poll requests the job, and the response arrives only after the call is dropped.
     woken.recv_timeout(TIMEOUT).unwrap();
     connector.mute();

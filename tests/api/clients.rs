@@ -31,7 +31,8 @@ fn lose_response<F: Future + Unpin>(
     connector: &LocalConnector,
     write: F,
 ) -> F::Output {
-    let mut changes = cluster.store_at(0).watch(..).list().wait().unwrap().watcher;
+    let mut changes =
+        cluster.store_at(0).watch(..).include_reserved().list().wait().unwrap().watcher;
     connector.mute();
     let write = begin(write);
     next_batch(&mut changes);

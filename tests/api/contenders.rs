@@ -33,7 +33,7 @@ pub(crate) async fn enter<T: Send + 'static>(
     cluster: &LocalCluster,
     call: impl Future<Output = T> + Send + 'static,
 ) {
-    let mut keys = cluster.store_at(0).watch(..).list().await.unwrap().watcher;
+    let mut keys = cluster.store_at(0).watch(..).include_reserved().list().await.unwrap().watcher;
     tokio::spawn(async move {
         let _guard = call.await;
         std::future::pending::<()>().await;

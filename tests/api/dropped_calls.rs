@@ -84,7 +84,7 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
     let there = stores[1].clone();
     let values = fill(&here, 3).await;
     let session = here.session(TTL).await.unwrap();
-    let mut changes = there.watch(..).list().await.unwrap().watcher;
+    let mut changes = there.watch(..).include_reserved().list().await.unwrap().watcher;
     let mut dropped = here.queue("q").claim().session(&session);
     let mut job = poll_once(&mut dropped).await;
     // A claim first waits for a job, which its member reports before this response.

@@ -191,7 +191,7 @@ async fn lead_runs_in_a_spawned_task(via: Via) -> anyhow::Result<()> {
     held.next().await;
     drop(stop);
     running.await??;
-    let kvs = store.range(..).await?.kvs;
+    let kvs = store.range(..).include_reserved().await?.kvs;
     let keys: Vec<_> = kvs.iter().map(|kv| kv.key().escape_ascii().to_string()).collect();
     assert_eq!(keys, ["borrowed", "held", "moved", "owned", "stopped"]);
     assert!(store.leases().await?.leases.is_empty());

@@ -58,7 +58,7 @@ pub(crate) async fn take(queue: &Queue) -> quorate::Result<Vec<u8>> {
 async fn wait_for_counts(queue: &Queue, is_reached: impl Fn(JobCounts) -> bool) {
     loop {
         // A new watcher each time: a full store keeps little history for one that is behind.
-        let mut changes = queue.store().watch(..).start().unwrap();
+        let mut changes = queue.store().watch(..).include_reserved().start().unwrap();
         let counts = queue.counts().await.unwrap();
         if is_reached(counts) {
             return;

@@ -23,7 +23,11 @@ fn a_leader_and_a_follower_leave_and_can_return() {
 
         let list = cluster.at(other).members().list().wait().unwrap();
         assert_eq!((list.get(id), list.members.len(), list.target_voters), (None, 2, 3));
-        assert_eq!(cluster.store_at(other).range(..).wait().unwrap().count, 0, "the lease exists");
+        assert_eq!(
+            cluster.store_at(other).range(..).include_reserved().wait().unwrap().count,
+            0,
+            "the lease exists"
+        );
         assert!(store.get("k").wait().is_err() && session.is_lost());
         assert_eq!(logged(&node, tracing::Level::ERROR), [""; 0]);
         node.leave(TIMEOUT).wait().expect("the call can be repeated");

@@ -102,7 +102,7 @@ async fn a_waiter_that_loses_its_quorum_is_not_told_that_the_lock_is_busy(via: V
     let (cluster, stores) = via.open(3);
     let request = || stores[0].lock("l").acquire().ttl(Duration::from_secs(600));
     let _guard = request().await.unwrap();
-    let mut keys = stores[0].watch(..).list().await.unwrap().watcher;
+    let mut keys = stores[0].watch(..).include_reserved().list().await.unwrap().watcher;
     let waiter = tokio::spawn(request().timeout(Duration::from_secs(4)));
     tokio::time::timeout(TIMEOUT, keys.next()).await.unwrap();
     cluster.crash(1).await.unwrap();

@@ -66,6 +66,7 @@ mod readiness;
 mod recipes;
 mod refused_changes;
 mod replicas;
+mod reserved_keys;
 mod schedules;
 mod searching;
 mod shards;

@@ -95,7 +95,7 @@ fn each_kind_and_name_has_its_own_keys_and_its_own_grant(via: Via) -> Result<()>
             held.push((acquire(&restricted, &session, name)?, session));
         }
     }
-    assert_eq!(store.range(KeyRange::prefix("a")).wait()?.count, 0);
+    assert_eq!(store.range(KeyRange::prefix("a")).include_reserved().wait()?.count, 0);
     Ok(())
 }
 

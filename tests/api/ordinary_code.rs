@@ -247,20 +247,20 @@ async fn put_reserved_keys(store: &Store) -> quorate::Result<()> {
     Ok(())
 }
 
-/// HLP-20
+/// KV-20
 async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let sizes = store.typed::<u32>();
     store.txn().then([sizes.put("a", 1), sizes.put("c", 3)]).await?;
     put_reserved_keys(&store).await?;
-    let reserved = store.range(..).await?.into_iter().map(|kv| kv.is_reserved());
+    let reserved = store.range(..).include_reserved().await?.into_iter().map(|kv| kv.is_reserved());
     assert_eq!(Vec::from_iter(reserved), [false, true, false, true]);
 
     let page = |order, limit| sizes.range(..).order(order).limit(limit);
     let all = page(Order::Ascending, 2).await?;
     let last = page(Order::Descending, 1).await?;
     assert_eq!((all.kvs[1].clone()?.value, all.more, all.count), (3, false, 2));
-    assert_eq!((last.kvs[0].clone()?.value, last.more, last.count), (3, true, 4));
+    assert_eq!((last.kvs[0].clone()?.value, last.more, last.count), (3, true, 2));
     assert_eq!(sizes.range(..).count_only().await?.count, 2);
     assert_eq!(store.txn().then(sizes.range(..)).await?.range(0)?.kvs.len(), 2);
     let read = store.transact(async |tx| tx.typed::<u32>().range(..).await);

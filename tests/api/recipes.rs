@@ -30,7 +30,7 @@ async fn enter<T: Send + 'static>(
     store: &Store,
     call: impl Future<Output = quorate::Result<T>> + Send + 'static,
 ) -> JoinHandle<quorate::Result<T>> {
-    let mut keys = store.watch(..).list().await.unwrap().watcher;
+    let mut keys = store.watch(..).include_reserved().list().await.unwrap().watcher;
     let task = tokio::spawn(async { tokio::time::timeout(TIMEOUT, call).await.unwrap() });
     tokio::time::timeout(TIMEOUT, keys.next()).await.unwrap();
     task

@@ -48,7 +48,7 @@ async fn a_member_registers_again_and_the_newest_of_a_name_counts(via: Via) -> a
     wait_for_members(&mut watcher, &["a/1=old"]).await?;
 
     let first = group.members().await?[0].clone();
-    let key = store.range(..).await?.kvs[0].key().to_vec();
+    let key = store.range(..).include_reserved().await?.kvs[0].key().to_vec();
     store.delete(key).await?;
     while handle.status().gains < 2 {
         let status = handle.status();

@@ -97,7 +97,7 @@ fn blocked_work() -> (impl Fn(Job) -> Result<()> + Send + Sync, BlockedAttempts)
 
 /// Checks `is_reached` after each change of the store, until it returns true.
 async fn wait_until(store: &Store, is_reached: impl AsyncFn() -> bool) {
-    let mut changes = store.watch(..).list().await.unwrap().watcher;
+    let mut changes = store.watch(..).include_reserved().list().await.unwrap().watcher;
     while !is_reached().await {
         timeout(TIMEOUT, changes.next()).await.unwrap().unwrap().unwrap();
     }

@@ -56,7 +56,7 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     let range = selected(arguments);
     // Count the keys for the confirmation prompt. Continue without a count if permission is denied,
     // because a client may be allowed to delete keys but not to read them.
-    let count = store.range(range.clone()).count_only().timeout(cluster.timeout);
+    let count = store.range(range.clone()).include_reserved().count_only().timeout(cluster.timeout);
     match count.wait().map(|found| found.count) {
         Ok(0) => {
             out.note("no such key exists");
@@ -80,7 +80,7 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
 
 /// Prints changes until the output is closed.
 pub(crate) fn watch(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let mut watch = cluster.store(out)?.watch(selected(arguments));
+    let mut watch = cluster.store(out)?.watch(selected(arguments)).include_reserved();
     if let Some(revision) = arguments.get_one("revision") {
         watch = watch.from_revision(Revision::new(*revision));
     }

@@ -47,7 +47,7 @@ use crate::base::ids::Revision;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, Result};
-use crate::mvcc::{KeyRange, KeyValue};
+use crate::mvcc::{KeyRange, KeyValue, ReservedKeys};
 use crate::requests::ConnectionState;
 
 pub use self::callbacks::{CacheChange, CacheSubscription};
@@ -70,6 +70,16 @@ pub struct CacheBuilder {
 
 impl_call!(CacheBuilder -> Cache);
 impl_freshness_options!(CacheBuilder);
+
+impl CacheBuilder {
+    /// Also caches the reserved keys, like
+    /// [`RangeRead::include_reserved`](crate::kv::RangeRead::include_reserved).
+    pub fn include_reserved(mut self) -> Self {
+        let watch = &mut self.call.method_mut().query.watch;
+        *watch = watch.clone().include_reserved();
+        self
+    }
+}
 
 /// A local copy of a key range that is up to date on every call.
 ///
@@ -146,6 +156,7 @@ struct CacheShared {
     store: Store,
     /// The range that the caller specified, without the prefix of a scoped handle.
     range: KeyRange,
+    reserved: ReservedKeys,
     state: Mutex<CacheState>,
     /// The tasks that wait for a change of the cache.
     wakers: Arc<WakerSet>,
@@ -156,8 +167,9 @@ impl Cache {
     ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) if the key is outside the range of the cache, and
-    /// the errors of [`Cache`].
+    /// [`is_invalid`](crate::Error::is_invalid) if the key is outside the range of the cache, or is
+    /// a reserved key that the cache [skips](CacheBuilder::include_reserved), and the errors of
+    /// [`Cache`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         let key = key.as_ref();
         if !self.shared.range.contains(key) {
@@ -165,6 +177,12 @@ impl Cache {
             let range = &self.shared.range;
             return Err(Error::invalid(format!(
                 "the key \"{key}\" is outside the cached range {range:?}"
+            )));
+        }
+        if self.shared.reserved.skips(key) {
+            let key = key.escape_ascii();
+            return Err(Error::invalid(format!(
+                "the key \"{key}\" is reserved: create the cache with include_reserved"
             )));
         }
         self.read_current(|state| state.get(key))

@@ -12,13 +12,12 @@ use crate::api::Store;
 use crate::api::call::{CallContext, MethodCall, Steps, StepsLeft};
 use crate::api::read_query::Read;
 use crate::api::retry::LoopMonitor;
-use crate::api::watch::{ListQuery, Listing, Reflector, Watch};
+use crate::api::watch::{ListQuery, Listing, Reflector};
 use crate::base::sync::Mutex;
 use crate::error::Result;
 use crate::mvcc::KeyRange;
 
 pub(in crate::api) struct CacheCall {
-    watch: Watch,
     /// The range that the caller specified, without the prefix of a scoped handle.
     range: KeyRange,
     list: MethodCall<Read<ListQuery>>,
@@ -27,10 +26,9 @@ pub(in crate::api) struct CacheCall {
 }
 
 impl CacheCall {
-    /// Creates the call for a cache that follows `watch`, a watch of `range`.
-    pub(in crate::api) fn new(store: &Store, watch: Watch, range: KeyRange) -> Self {
-        let list = MethodCall::new(store, Read::new(ListQuery::new(watch.clone())));
-        Self { watch, range, list, filling: None }
+    pub(in crate::api) fn new(store: &Store, range: KeyRange) -> Self {
+        let list = MethodCall::new(store, Read::new(ListQuery::new(store.watch(range.clone()))));
+        Self { range, list, filling: None }
     }
 
     pub(super) fn method_mut(&mut self) -> &mut Read<ListQuery> {
@@ -61,7 +59,8 @@ impl CacheCall {
 
     fn fill(&self, listed: Result<Listing>) -> StepsLeft<Cache> {
         let store = self.list.store().clone();
-        let watch = self.watch.clone();
+        let watch = self.list.method().query.watch.clone();
+        let reserved = watch.reserved_keys();
         let range = self.range.clone();
         StepsLeft::new(async move {
             let monitor = LoopMonitor::of_reader(&store, format!("cache {range:?}"));
@@ -70,7 +69,8 @@ impl CacheCall {
                 Reflector::continue_listing(&context, watch, listed, &monitor).await?;
             let state = Mutex::new(CacheState::new(reflector, contents, store.now()).await);
             let is_client = store.info().client.is_some();
-            let shared = Arc::new(CacheShared { store, range, state, wakers: Arc::default() });
+            let shared =
+                Arc::new(CacheShared { store, range, reserved, state, wakers: Arc::default() });
             let follower = is_client.then(|| Arc::new(follow(&shared)));
             Ok(Cache { shared, follower })
         })

@@ -239,8 +239,9 @@ struct HandleTester {
 impl HandleTester {
     fn new(store: Store, whole: &Store) -> Self {
         let base = whole.range(..).wait().unwrap().header.revision.get();
-        let watcher = RefCell::new(store.watch(..).prev_values().start().unwrap());
-        let cache = store.cache(..).wait().unwrap();
+        let watcher =
+            RefCell::new(store.watch(..).include_reserved().prev_values().start().unwrap());
+        let cache = store.cache(..).include_reserved().wait().unwrap();
         let ttl = Duration::from_secs(10);
         let lease = LeaseId::new(SESSION_LEASE);
         store.grant(ttl).id(lease).wait().unwrap();
@@ -451,7 +452,7 @@ proptest! {
             beside.grant(ttl).id(LeaseId::new(OTHER_SCOPE_LEASE)).wait().unwrap();
             beside.put("z", "outside").lease(LeaseId::new(OTHER_SCOPE_LEASE)).wait().unwrap();
         }
-        let before = whole.range(..).wait().unwrap().kvs;
+        let before = whole.range(..).include_reserved().wait().unwrap().kvs;
         let scoped = HandleTester::new(whole.scoped(outer).scoped(inner), &whole);
         let separate_store = store();
         let separate = HandleTester::new(separate_store.clone(), &separate_store);
@@ -468,7 +469,7 @@ proptest! {
                 ),
             }
         }
-        let after = whole.range(..).wait().unwrap().kvs;
+        let after = whole.range(..).include_reserved().wait().unwrap().kvs;
         let outside = after.into_iter().filter(|kv| !is_inside(kv.key()));
         prop_assert_eq!(outside.collect::<Vec<_>>(), before);
     }

@@ -13,7 +13,7 @@ use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER};
+use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER, ReservedKeys};
 use crate::requests::Freshness;
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
@@ -48,6 +48,8 @@ pub struct Transaction {
     store: Store,
     /// The timeout of each read. `None` for the `request_timeout`.
     timeout: Option<Duration>,
+    /// Whether the reads of ranges ask to skip reserved keys.
+    pub(super) skips_reserved: bool,
     /// The revision at which all reads are done.
     revision: Revision,
     /// The keys that were read, each with its modification revision, or with 0 if the key did not
@@ -77,6 +79,7 @@ impl Transaction {
         Ok(Self {
             store: store.clone(),
             timeout,
+            skips_reserved: true,
             revision: store.info().revision,
             reads: BTreeMap::new(),
             ranges: Vec::new(),
@@ -142,24 +145,20 @@ impl Transaction {
     ///
     /// All these keys count as read. A key that another client creates in the range is also a
     /// conflict. The number of keys and ranges that the function reads or writes must be within
-    /// `max_txn_ops`.
+    /// `max_txn_ops`. A range that spans the reserved keys of the scope counts as two.
+    ///
+    /// The read [skips](super::Transact::include_reserved) reserved keys. A change of a lock or a
+    /// queue of this handle's scope is then no conflict. In a nested scope it can be one.
     ///
     /// # Errors
     ///
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
-        self.read_range(range.into(), false).await
-    }
-
-    /// Like [`range`](Self::range), but can skip reserved keys, which then cause no conflict.
-    pub(in crate::api) async fn read_range(
-        &mut self,
-        range: KeyRange,
-        skips_reserved: bool,
-    ) -> Result<Vec<(Bytes, Bytes)>> {
+        let range = range.into();
         let request = self.store.range(range.clone()).at(self.revision).serializable();
-        let request = if skips_reserved { request.skip_reserved() } else { request };
+        let request = if self.skips_reserved { request } else { request.include_reserved() };
         let range = self.store.scope().full_range(range)?;
+        let reserved = ReservedKeys::of_request(&range, self.skips_reserved);
         let mut result = BTreeMap::new();
         for kv in self.read(request).await?.kvs {
             let key = self.store.scope().full_key(Bytes::copy_from_slice(kv.key()))?;
@@ -168,7 +167,8 @@ impl Transaction {
         }
 
         // Apply the buffered writes to the result.
-        for (key, write) in self.writes.iter().filter(|(key, _)| range.contains(key)) {
+        let is_selected = |key: &[u8]| range.contains(key) && !reserved.skips(key);
+        for (key, write) in self.writes.iter().filter(|(key, _)| is_selected(key)) {
             match write {
                 BufferedWrite::Put(value, _) | BufferedWrite::Update(value) => {
                     result.insert(key.clone(), value.clone());
@@ -182,10 +182,10 @@ impl Transaction {
         // Record the range, so that the commit can check it for conflicts. If the read has skipped
         // the reserved keys, record only the parts before and after the reserved keys.
         let scope = self.store.scope();
-        let reserved = scope.full_range(KeyRange::prefix(RESERVED_MARKER))?;
-        if skips_reserved && range.single().is_none() && range.contains(reserved.start()) {
+        let gap = scope.full_range(KeyRange::prefix(RESERVED_MARKER))?;
+        if reserved == ReservedKeys::Skipped && range.contains(gap.start()) {
             let (start, end) = range.to_wire();
-            let (gap_start, gap_end) = reserved.to_wire();
+            let (gap_start, gap_end) = gap.to_wire();
             self.ranges.push(KeyRange::from_wire(start, gap_start));
             if range.contains(&gap_end) {
                 self.ranges.push(KeyRange::from_wire(gap_end, end));

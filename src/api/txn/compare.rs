@@ -17,6 +17,9 @@ use crate::state_machine::txn::{self, CompareOperator, CompareTarget};
 /// the lease of a missing key are 0. Every condition on its value is false, even
 /// [`not_equals`](Operand::not_equals).
 ///
+/// Unlike a read, a condition also covers the [reserved](crate::KeyValue::is_reserved) keys of its
+/// range, such as the key of a held lock.
+///
 /// ```
 /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
 /// use quorate::{Compare, KeyRange};

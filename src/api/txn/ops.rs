@@ -101,7 +101,7 @@ impl Op {
 
     /// Reads the keys of `range`, like [`Store::range`].
     pub fn range(range: impl Into<KeyRange>) -> Self {
-        Self::new(OpKind::Range(Query::new(range.into())))
+        Self::new(OpKind::Range(Query::of_data(range.into())))
     }
 
     /// Deletes a key or the keys of a range, like [`Store::delete`].
@@ -267,6 +267,7 @@ impl_op_options! {
     min_create_revision(revision: Revision) => query.create_revision.min = revision;
     max_create_revision(revision: Revision) => query.create_revision.max = revision;
     keys_only() => query.keys_only = true;
+    include_reserved() => query.skips_reserved = false;
     count_only() => query.count_only = true;
 }
 

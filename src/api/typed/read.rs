@@ -107,8 +107,13 @@ impl<V> TypedRead<RangeRead, V> {
         max_mod_revision(revision: Revision),
         min_create_revision(revision: Revision),
         max_create_revision(revision: Revision),
+        include_reserved(),
         count_only(),
     );
+}
+
+impl<V> TypedRead<CacheBuilder, V> {
+    forward_options!(CacheBuilder: include_reserved());
 }
 
 impl<R: Future + Unpin, V> Future for TypedRead<R, V> {

@@ -65,15 +65,14 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
         self.tx.get(key.clone()).await?.map(|value| self.decode(&key, &value)).transpose()
     }
 
-    /// Returns the keys and decoded values of a range, in order. Skips
-    /// [reserved](crate::KeyValue::is_reserved) keys.
+    /// Returns the keys and decoded values of a range, in order.
     ///
     /// # Errors
     ///
     /// The errors of [`Transaction::range`]. A value that cannot be decoded is an error only in its
     /// item, of the kind [`Undecodable`](crate::ErrorKind::Undecodable).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Result<T>)>> {
-        let pairs = self.tx.read_range(range.into(), true).await?.into_iter();
+        let pairs = self.tx.range(range).await?.into_iter();
         Ok(pairs.map(|(key, value)| (key.clone(), self.decode(&key, &value))).collect())
     }
 

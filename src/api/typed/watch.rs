@@ -63,6 +63,7 @@ impl<T, C: Codec<T>> TypedWatch<T, C> {
         prev_values(),
         no_puts(),
         no_deletes(),
+        include_reserved(),
         progress_every(every: Duration),
         fragment_bytes(bytes: usize),
         require_leader(),

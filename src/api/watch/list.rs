@@ -1,10 +1,9 @@
 //! Requests that read a range and then watch it for later changes.
 
-use bytes::Bytes;
-
 use super::{Watch, Watcher};
 use crate::api::Store;
 use crate::api::call::{FromResponse, MethodCall, Steps, impl_call};
+use crate::api::chunks::remove_skipped;
 use crate::api::read_query::{Read, ReadQuery, impl_freshness_options, read_in_steps};
 use crate::api::response::Header;
 use crate::base::time::Instant;
@@ -16,8 +15,8 @@ use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Respons
 ///
 /// Created by [`Watch::list`](crate::watch::Watch::list) and
 /// [`WatchCompacted::relist`](crate::watch::WatchCompacted::relist). Every change is either part of
-/// the listing or an event of the watcher, and never both. The filters of the watch apply to events
-/// only: the listing contains all keys.
+/// the listing or an event of the watcher, and never both. The options `no_puts` and
+/// `no_deletes` apply only to the events.
 ///
 /// By default the listing is linearizable. [`serializable`](Self::serializable),
 /// [`at_least`](Self::at_least) and [`max_staleness`](Self::max_staleness) allow older
@@ -55,7 +54,7 @@ impl_freshness_options!(ListAndWatch);
 
 #[derive(Debug)]
 pub(crate) struct ListQuery {
-    watch: Watch,
+    pub(in crate::api) watch: Watch,
     /// The watcher, once the call is submitted. It is started before the range is read.
     watcher: Option<Watcher>,
 }
@@ -125,29 +124,30 @@ impl ReadQuery for ListQuery {
         deadline: Option<Instant>,
     ) -> Result<Steps<Listing>> {
         let mut watcher = self.watcher.take().expect("`prepare` has started the watcher");
-        let ChunkPage { revision, mut kvs, mut more } = ChunkPage::from_response(response)?;
+        let mut page = ChunkPage::from_response(response)?;
+        let revision = page.revision;
         // Position the watcher now, so that the member keeps the changes after `revision` while
         // the client reads the other chunks.
-        watcher.continue_after(RangePage { revision, kvs: Vec::new(), more, count: 0 });
+        watcher.continue_after(RangePage { revision, kvs: Vec::new(), more: false, count: 0 });
 
         let store = store.clone();
         let first = self.first_chunk();
-        let filter = self.watch.spec.filter;
+        let reserved = self.watch.reserved_keys();
         Ok(Steps::of(async move {
-            while more {
-                let after = kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
+            let mut after = remove_skipped(&mut page, &first.range, reserved);
+            let mut kvs = page.kvs;
+            while after.is_some() {
                 let query = ChunkQuery { at: Some(revision), after, ..first.clone() };
                 let freshness = Freshness { serializable: true, ..Freshness::default() };
                 let request = Request::lookup(Lookup::Chunk { query, freshness });
                 let default_timeout = store.backend_limits().request_timeout;
                 let timeout = deadline.map_or(default_timeout, |at| at.since(store.now()));
                 let response = store.start(request, timeout.max(default_timeout))?.await?;
-                let page = ChunkPage::from_response(response)?;
-                more = page.more && !page.kvs.is_empty();
+                let mut page = ChunkPage::from_response(response)?;
+                after = remove_skipped(&mut page, &first.range, reserved);
                 kvs.extend(page.kvs);
             }
 
-            kvs.retain(|kv| !filter.skips_key(&first.range, kv.key()));
             let header = Header::new(&store, revision);
             let kvs = store.scope().strip_kvs(kvs);
             Ok(Listing { header, kvs, watcher })

@@ -45,13 +45,16 @@ use super::read_query::Read;
 use crate::api::Store;
 use crate::base::ids::{Revision, WatchId};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::KeyRange;
 pub use crate::mvcc::watch::WatchCanceller;
 use crate::mvcc::watch::{EventCursor, Notifier, WatchSpec};
+use crate::mvcc::{EventFilter, KeyRange, ReservedKeys};
 
 /// A builder for a [`Watcher`], created by [`Store::watch`].
 ///
 /// It does nothing until [`start`](Self::start) or [`list`](Self::list) is called.
+///
+/// A watcher skips the keys of locks, queues and similar types: see
+/// [`include_reserved`](Self::include_reserved).
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -92,7 +95,8 @@ pub struct Watch {
 impl Watch {
     pub(crate) fn new(store: &Store, range: KeyRange) -> Self {
         let range = store.scope().full_range(range.clone()).unwrap_or(range);
-        Self { store: store.clone(), spec: WatchSpec::new(range), id: None }
+        let filter = EventFilter { no_reserved: true, ..EventFilter::default() };
+        Self::from_spec(store, WatchSpec { filter, ..WatchSpec::new(range) })
     }
 
     /// Creates a watch from `spec`, whose range must already include the handle's prefix.
@@ -139,10 +143,10 @@ impl Watch {
         self
     }
 
-    /// Leaves out reserved keys, in the events and in the listing.
-    #[cfg(feature = "serde")]
-    pub(super) fn skip_reserved(mut self) -> Self {
-        self.spec.filter.no_reserved = true;
+    /// Includes the reserved keys in the events and in the listing, like
+    /// [`RangeRead::include_reserved`](crate::kv::RangeRead::include_reserved).
+    pub fn include_reserved(mut self) -> Self {
+        self.spec.filter.no_reserved = false;
         self
     }
 
@@ -208,6 +212,10 @@ impl Watch {
         self.spec.from = None;
         let store = self.store.clone();
         ListAndWatch { call: MethodCall::new(&store, Read::new(ListQuery::new(self))) }
+    }
+
+    pub(super) fn reserved_keys(&self) -> ReservedKeys {
+        self.spec.filter.reserved_keys(&self.spec.range)
     }
 
     pub(crate) fn open_cursor(&self, notifier: Notifier) -> Result<Box<dyn EventCursor>> {

@@ -28,7 +28,7 @@ use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::KeyValue;
+use crate::mvcc::{KeyValue, ReservedKeys};
 
 /// The number of values that a listing reads concurrently if it must read them separately.
 const CONCURRENT_READS: usize = 32;
@@ -316,15 +316,17 @@ async fn list_separately(context: &CallContext, watch: Watch) -> Result<WatchedR
     let full_range = &watch.spec.range;
     let mut watcher = watch.start()?;
     let read_keys = store.chunks(store.scope().strip_range(full_range)).keys_only().serializable();
+    let read_keys = match watch.reserved_keys() {
+        ReservedKeys::Included => read_keys.include_reserved(),
+        ReservedKeys::Skipped => read_keys,
+    };
     let mut chunks = context.run(read_keys).await?;
     let revision = chunks.revision();
     watcher.skip_past(revision);
 
     let mut contents = RangeContents { revision, kvs: Vec::new(), unreadable: Vec::new() };
     while let Some(chunk) = chunks.next().await {
-        let mut keys = chunk?;
-        keys.retain(|kv| !watch.spec.filter.skips_key(full_range, kv.record().key()));
-        let reads = stream::iter(keys).map(|kv| read_value(context, kv, revision));
+        let reads = stream::iter(chunk?).map(|kv| read_value(context, kv, revision));
         let mut values = reads.buffered(CONCURRENT_READS.min(context.store.max_concurrent_reads()));
         while let Some(value) = values.try_next().await? {
             match value {

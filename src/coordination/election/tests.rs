@@ -342,7 +342,7 @@ fn a_scoped_election_is_within_its_prefix() {
     assert_eq!(scoped.election("e").leader().wait().unwrap().unwrap().key, lead.key());
     assert_eq!(store.election("e").leader().wait().unwrap(), None);
     assert_eq!(store.election("t/e").leader().wait().unwrap(), None);
-    assert_eq!(store.range(KeyRange::prefix("t/")).wait().unwrap().count, 1);
+    assert_eq!(store.range(KeyRange::prefix("t/")).include_reserved().wait().unwrap().count, 1);
     assert_eq!(observed_values(&node, &mut observer), ["-", "in"]);
     let mut outranked = lead.outranked();
     assert!(poll_once(&mut outranked).is_none(), "its own priority does not count");

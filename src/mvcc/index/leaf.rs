@@ -3,11 +3,13 @@
 use std::hint::black_box;
 use std::ops::Range;
 
+use super::live_count::LiveKeys;
 use super::older_versions::{KeyHistory, OlderVersions};
 use super::prefetch::CACHE_LINE_BYTES;
 use crate::base::ids::Revision;
 use crate::mvcc::record::{Position, Record, RecordTag};
 use crate::mvcc::scan::ReadPoint;
+use crate::mvcc::{ReservedKeys, reserved_prefix_len};
 
 /// The maximum number of keys in a leaf.
 ///
@@ -26,6 +28,10 @@ struct KeySlot {
 impl KeySlot {
     fn new(newest: Record) -> Self {
         Self { tag: newest.tag(), newest }
+    }
+
+    fn has_reserved_key(&self) -> bool {
+        reserved_prefix_len(self.newest.key()).is_some()
     }
 }
 
@@ -141,11 +147,47 @@ pub(in crate::mvcc) struct Leaf {
     prefix_len: usize,
     /// The number of used slots.
     len: usize,
+    /// The slots with reserved keys. A read skips these without a cache miss on their records.
+    reserved: SlotSet,
     /// `heads[i]` is the head of the key in `slots[i]`. The first `len` are in ascending order.
     heads: [u64; LEAF_SLOTS],
     /// Ascending by key. The first `len` slots are `Some`, the others are `None`.
     slots: [Option<KeySlot>; LEAF_SLOTS],
     older: OlderVersions,
+}
+
+/// A set of the slots of a leaf, with one bit for each slot.
+#[derive(Clone, Copy, Default)]
+struct SlotSet(u64);
+
+const _: () = assert!(LEAF_SLOTS <= u64::BITS as usize, "each slot has a bit");
+
+impl SlotSet {
+    fn contains(self, at: usize) -> bool {
+        self.0 >> at & 1 == 1
+    }
+
+    /// Follows the insertion of a slot at `at`, which joins the set if `is_member`.
+    fn insert_slot(&mut self, at: usize, is_member: bool) {
+        let before = self.0 & ((1 << at) - 1);
+        self.0 = before | u64::from(is_member) << at | (self.0 ^ before) << 1;
+    }
+
+    /// Follows the removal of the slot at `at`.
+    fn remove_slot(&mut self, at: usize) {
+        let before = self.0 & ((1 << at) - 1);
+        self.0 = before | (self.0 >> at >> 1) << at;
+    }
+
+    /// Follows the move of the slots from `from` on to the slots of `other` from `to` on.
+    fn move_to(&mut self, from: usize, other: &mut Self, to: usize) {
+        // In a full leaf, `from` or `to` can be too large for a shift. No slot moves then.
+        if from < LEAF_SLOTS && to < LEAF_SLOTS {
+            let moved = self.0 >> from;
+            self.0 ^= moved << from;
+            other.0 |= moved << to;
+        }
+    }
 }
 
 /// The place of a record in a leaf.
@@ -161,6 +203,7 @@ struct VersionLocation {
 pub(in crate::mvcc) struct LivenessChange {
     pub(in crate::mvcc) revision: Revision,
     pub(in crate::mvcc) is_live: bool,
+    pub(in crate::mvcc) is_reserved: bool,
 }
 
 /// Returns the *head* of `key`: the eight bytes after the first `prefix_len` bytes, as a number.
@@ -194,6 +237,7 @@ impl Leaf {
         Self {
             prefix_len: 0,
             len: 0,
+            reserved: SlotSet::default(),
             heads: [0; LEAF_SLOTS],
             slots: [const { None }; LEAF_SLOTS],
             older: OlderVersions::default(),
@@ -207,7 +251,8 @@ impl Leaf {
         assert!(keys.len() <= LEAF_SLOTS, "the keys fit into one leaf");
         let mut leaf = Self { prefix_len, len: keys.len(), ..Self::new() };
         for ((at, slot), key) in leaf.slots.iter_mut().enumerate().zip(keys) {
-            *slot = Some(KeySlot::new(key.newest));
+            let slot = slot.insert(KeySlot::new(key.newest));
+            leaf.reserved.insert_slot(at, slot.has_reserved_key());
             leaf.older.set(at, key.older);
         }
         leaf.rebuild_heads();
@@ -272,12 +317,26 @@ impl Leaf {
         span.map(move |at| self.slot(at))
     }
 
+    /// Returns the slots in `span` that a read does not skip.
+    fn selected_slots(
+        &self,
+        span: Range<usize>,
+        reserved: ReservedKeys,
+    ) -> impl DoubleEndedIterator<Item = KeyVersions<'_>> {
+        let skipped = match reserved {
+            ReservedKeys::Included => SlotSet::default(),
+            ReservedKeys::Skipped => self.reserved,
+        };
+        span.filter(move |&at| !skipped.contains(at)).map(move |at| self.slot(at))
+    }
+
     /// Inserts a slot and moves the ones after it. The leaf must not be full.
     fn insert(&mut self, at: usize, slot: KeySlot) {
         assert!(!self.is_full(), "a full leaf is split before an insert");
         self.heads.copy_within(at..self.len, at + 1);
         self.slots[at..=self.len].rotate_right(1);
         self.older.insert_slot(at);
+        self.reserved.insert_slot(at, slot.has_reserved_key());
         self.len += 1;
         self.heads[at] = key_head(slot.newest.key(), self.prefix_len);
         self.slots[at] = Some(slot);
@@ -288,6 +347,7 @@ impl Leaf {
         self.heads.copy_within(at + 1..self.len, at);
         self.slots[at..self.len].rotate_left(1);
         self.older.remove_slot(at);
+        self.reserved.remove_slot(at);
         self.len -= 1;
         self.slots[self.len] = None;
     }
@@ -305,7 +365,8 @@ impl Leaf {
         found: Result<usize, usize>,
         record: Record,
     ) -> Option<LivenessChange> {
-        let change = LivenessChange { revision: record.main(), is_live: !record.is_tombstone() };
+        let revision = record.main();
+        let is_live = !record.is_tombstone();
         let was_live = match found {
             Ok(at) => {
                 let slot = self.slots[at].as_mut().expect("the slot is used");
@@ -322,7 +383,8 @@ impl Leaf {
                 false
             }
         };
-        (was_live != change.is_live).then_some(change)
+        let is_reserved = self.reserved.contains(found.unwrap_or_else(|at| at));
+        (was_live != is_live).then_some(LivenessChange { revision, is_live, is_reserved })
     }
 
     /// Returns the records of the slots in `span` that are live at `at`, in key order.
@@ -331,8 +393,17 @@ impl Leaf {
         span: Range<usize>,
         at: impl Into<ReadPoint>,
     ) -> impl DoubleEndedIterator<Item = &Record> {
-        let at = at.into();
-        self.slots(span).filter_map(move |slot| slot.live_at_point(at))
+        self.selected_records(span, at.into(), ReservedKeys::Included)
+    }
+
+    /// Returns the [live records](Self::live_records) that a read does not skip.
+    pub(in crate::mvcc) fn selected_records(
+        &self,
+        span: Range<usize>,
+        at: ReadPoint,
+        reserved: ReservedKeys,
+    ) -> impl DoubleEndedIterator<Item = &Record> {
+        self.selected_slots(span, reserved).filter_map(move |slot| slot.live_at_point(at))
     }
 
     /// Returns the keys in `span` that have a version at or after `first`. Reads no record.
@@ -344,14 +415,21 @@ impl Leaf {
         self.slots(span).filter(move |key| key.slot.tag.main() >= first.get())
     }
 
-    /// Counts the slots in `span` that are live at `at`. Reads as few records as possible.
-    pub(in crate::mvcc) fn count_live(&self, span: Range<usize>, at: ReadPoint) -> usize {
-        self.slots(span).filter(|slot| slot.is_live_at(at)).count()
+    /// Counts the selected slots in `span` that are live at `at`. Reads as few records as possible.
+    pub(in crate::mvcc) fn count_live(
+        &self,
+        span: Range<usize>,
+        at: ReadPoint,
+        reserved: ReservedKeys,
+    ) -> usize {
+        self.selected_slots(span, reserved).filter(|slot| slot.is_live_at(at)).count()
     }
 
     /// Counts the slots whose newest version is live.
-    pub(super) fn count_live_now(&self) -> usize {
-        self.slots(0..self.len).filter(|key| key.slot.tag.is_live()).count()
+    pub(super) fn count_live_now(&self) -> LiveKeys {
+        let live = || self.slots(0..self.len).filter(|key| key.slot.tag.is_live());
+        let reserved = live().filter(|key| self.reserved.contains(key.at)).count();
+        LiveKeys { data: live().count() - reserved, reserved }
     }
 
     /// Returns the main revision of the newest version in the leaf.
@@ -457,6 +535,7 @@ impl Leaf {
         let taken = &mut other.slots[from..other.len];
         let room = &mut self.slots[self.len..self.len + taken.len()];
         other.older.move_to(from, &mut self.older, self.len);
+        other.reserved.move_to(from, &mut self.reserved, self.len);
         let heads = &mut self.heads[self.len..self.len + taken.len()];
         heads.copy_from_slice(&other.heads[from..other.len]);
         self.len += taken.len();
@@ -516,6 +595,12 @@ impl Leaf {
         assert!(heads.is_sorted(), "heads have the order of the keys");
         for slot in self.slots(0..self.len) {
             assert_eq!(slot.slot.tag, slot.newest().tag());
+        }
+        for (at, slot) in self.slots.iter().enumerate() {
+            assert_eq!(
+                self.reserved.contains(at),
+                slot.as_ref().is_some_and(KeySlot::has_reserved_key)
+            );
         }
     }
 }

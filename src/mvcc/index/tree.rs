@@ -13,7 +13,8 @@
 //! To count the live keys of a range, the tree adds up the stored counts ([`LiveCount`]) of the
 //! children inside the range. It visits only the nodes at the two ends of the range, so the cost
 //! grows with the depth of the tree. If a child's stored count includes changes that are newer than
-//! the revision being read, the tree cannot use the count and visits that child too.
+//! the revision being read, the tree cannot use the count and visits that child too. Reserved keys
+//! are counted separately, so a count without them costs the same.
 //!
 //! A walk, which reads the leaves of a range in order, skips nodes without live keys. Locks and
 //! queues create and delete keys all the time: their deleted keys do not slow down a walk, even
@@ -29,6 +30,7 @@ use super::fence_keys::{FenceKeys, common_prefix_len, separator};
 use super::leaf::{LEAF_SLOTS, Leaf, LivenessChange};
 use super::live_count::LiveCount;
 use crate::base::ids::Revision;
+use crate::mvcc::ReservedKeys;
 use crate::mvcc::query::Order;
 
 /// The maximum number of children of an inner node.
@@ -293,7 +295,7 @@ impl InnerNode {
             let fence = &self.fences[at];
             let count = &self.counts[at];
             // Skip a child without live keys, so that uncompacted tombstones do not slow readers.
-            if count.live_at(walk.at) == Some(0) {
+            if count.live_at(walk.at, ReservedKeys::Included) == Some(0) {
                 continue;
             }
 

@@ -16,10 +16,16 @@ use crate::mvcc::{
 ///
 /// The keys are difficult for the index: some have long common prefixes, some are short, some
 /// differ only in trailing zero bytes, and some only after the eight bytes that a leaf compares as
-/// a number.
+/// a number. Some are reserved: one run that fills whole leaves, and single keys among the others.
 pub(super) fn key(number: u16) -> Vec<u8> {
     let text = format!("{:03}", number / 5);
     match number % 5 {
+        1 | 2 if number >= 500 => {
+            [b"directory/of/\xffquorate/", &number.to_be_bytes()[..]].concat()
+        }
+        3 if number.is_multiple_of(3) => {
+            [b"directory/", text.as_bytes(), b"/\xffquorate/"].concat()
+        }
         0 => text.into_bytes(),
         1 => format!("directory/of/jobs/{text}").into_bytes(),
         2 => format!("directory/of/jobs/{text}\0\0").into_bytes(),
@@ -100,6 +106,7 @@ impl MvccRead {
         let mod_revision = RevisionBounds { min: bound(), max: bound() };
         let create_revision = RevisionBounds { min: bound(), max: bound() };
         Query {
+            skips_reserved: next_option(2) == 1,
             at: Some(at),
             limit: self.limit,
             sort,
@@ -174,7 +181,11 @@ impl MvccModel {
 
     /// Implements `KV-4` to `KV-15`, one step after the other, in the order of `KV-9`.
     fn query(&self, query: &Query, at: Revision) -> RangePage {
-        let selected = self.range(&query.range, at.get());
+        let mut selected = self.range(&query.range, at.get());
+        let is_reserved = |key: &[u8]| key.windows(9).any(|part| part == b"\xffquorate/");
+        if query.skips_reserved && !is_reserved(query.range.start()) {
+            selected.retain(|kv| !is_reserved(kv.key()));
+        }
         let count = selected.len() as u64;
         if query.count_only {
             return RangePage { revision: at, kvs: Vec::new(), more: false, count };

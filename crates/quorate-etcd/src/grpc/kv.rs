@@ -31,7 +31,9 @@ macro_rules! with_range_options {
         // So exclude all keys with an unreachable minimum instead.
         let excludes_all = $request.max_mod_revision < 0 || $request.max_create_revision < 0;
         let min_mod_revision = if excludes_all { i64::MAX } else { $request.min_mod_revision };
+        // As in etcd, a client sees every key.
         let mut read = $read
+            .include_reserved()
             .at(convert::revision($request.revision))
             .limit(usize::try_from($request.limit).unwrap_or(0))
             .sort_by(sort_by)

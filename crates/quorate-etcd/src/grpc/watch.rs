@@ -225,6 +225,7 @@ impl WatchResponses {
         let mut watch = self
             .store
             .watch(range.clone())
+            .include_reserved()
             .from_revision(convert::revision(request.start_revision));
         if let Some(id) = id {
             watch = watch.id(id);

@@ -120,3 +120,21 @@ async fn the_fragments_of_a_response_are_consecutive() {
         assert_eq!(sizes, if id == 2 { vec![(id, 3)] } else { vec![(id, 1); 3] });
     }
 }
+
+/// KV-20: unlike the calls of the library, those of etcd's API skip no key.
+#[tokio::test]
+async fn a_client_sees_the_reserved_keys() {
+    let member = TestMember::single().await;
+    let mut stream = member.watch_stream().await;
+    stream.create(watch("", "\0")).await;
+    let _guard = member.node.store().lock("l").acquire().await.unwrap();
+    assert_eq!(stream.next().await.events.len(), 1);
+
+    let all = || super::harness::range("\0", "\0");
+    assert_eq!(member.range(all()).await.kvs.len(), 1);
+    let read = txn([pb::request_op::Request::RequestRange(all())]);
+    let response = member.kv().txn(read).await.unwrap().into_inner().responses.remove(0).response;
+    assert!(
+        matches!(response, Some(pb::response_op::Response::ResponseRange(page)) if page.count == 1)
+    );
+}

@@ -51,6 +51,12 @@ impl From<&Record> for Change {
     }
 }
 
+/// Returns whether a read or a watcher whose range begins at `start` skips `key` by default
+/// (`KV-20`). Both keys include their scope.
+pub(super) fn is_skipped(start: &[u8], key: &[u8]) -> bool {
+    reserved_prefix(key).is_some() && reserved_prefix(start).is_none()
+}
+
 impl Default for Model {
     fn default() -> Self {
         Self {
@@ -202,11 +208,14 @@ impl Model {
     /// Executes a range read. It selects, filters, sorts and limits the keys, and then omits values
     /// (`KV-9`).
     ///
-    /// The count includes all keys of the range, regardless of filters and limit (`KV-5`). A read
-    /// that only counts returns no keys (`KV-6`).
+    /// The count includes all keys of the range, regardless of filters and limit (`KV-5`), but not
+    /// the skipped ones (`KV-20`). A read that only counts returns no keys (`KV-6`).
     fn read_range(&self, query: &Query, now: Revision) -> CallResponse {
         let at = requested(query.at).unwrap_or(now);
         let mut kvs: Vec<Kv> = self.live(&query.range, at).cloned().collect();
+        if query.skips_reserved {
+            kvs.retain(|kv| !is_skipped(query.range.start(), &kv.key));
+        }
         let count = kvs.len() as u64;
         if query.count_only {
             return CallResponse::Range { revision: now, kvs: Vec::new(), more: false, count };

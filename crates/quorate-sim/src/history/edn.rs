@@ -178,7 +178,8 @@ fn is_register_access(op: &Operation) -> bool {
         Operation::Put(put) => !put.ignore_value,
         Operation::Get { .. } => is_newest,
         Operation::Range { query, .. } => {
-            let plain = Query { at: query.at, ..Query::new(query.range.clone()) };
+            let Query { at, skips_reserved, .. } = *query;
+            let plain = Query { at, skips_reserved, ..Query::new(query.range.clone()) };
             is_newest && *query == plain
         }
         Operation::Delete(_) | Operation::Txn { .. } | Operation::Compact { .. } => false,
@@ -281,7 +282,7 @@ impl fmt::Display for AsEdn<'_, DeleteCommand> {
 
 impl fmt::Display for AsEdn<'_, Query> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Query { range, at, limit, keys_only, count_only, .. } = self.0;
+        let Query { range, at, limit, keys_only, count_only, skips_reserved, .. } = self.0;
         let sort = match self.0.sort {
             SortBy::Key => "key",
             SortBy::Version => "version",
@@ -299,7 +300,8 @@ impl fmt::Display for AsEdn<'_, Query> {
         for (name, bounds) in [("mod", self.0.mod_revision), ("create", self.0.create_revision)] {
             write!(f, ":{name}-revisions [{} {}], ", bounds.min, bounds.max)?;
         }
-        write!(f, ":keys-only {keys_only}, :count-only {count_only}}}")
+        write!(f, ":keys-only {keys_only}, :count-only {count_only}, ")?;
+        write!(f, ":skips-reserved {skips_reserved}}}")
     }
 }
 

@@ -105,7 +105,7 @@ fn a_claim_returns_an_urgent_job_enqueued_concurrently() {
 fn the_deletion_of_one_key_of_a_job_is_refused() {
     let (scenario, queue, _) = Scenario::with_jobs();
     let store = queue.store();
-    for kv in scenario.wait(store.range(..)).unwrap().kvs {
+    for kv in scenario.wait(store.range(..).include_reserved()).unwrap().kvs {
         let refused = scenario.wait(store.delete(KeyRange::key(kv.key())));
         assert!(refused.unwrap_err().is_invalid());
     }
@@ -137,7 +137,8 @@ fn a_watcher_from_the_compacted_revision_receives_the_last_change_of_each_key() 
     let enqueue = |value| store.queue("q").enqueue(value).ordering_key("k").coalesce();
     let revision = scenario.wait(store.txn().then(VALUES.map(enqueue))).unwrap().header.revision;
     let events = || {
-        let mut watcher = store.watch(..).from_revision(revision).start().unwrap();
+        let mut watcher =
+            store.watch(..).include_reserved().from_revision(revision).start().unwrap();
         watcher.try_next().unwrap().unwrap().events().to_vec()
     };
     let all = events();

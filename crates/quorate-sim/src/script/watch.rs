@@ -132,6 +132,7 @@ impl ClusterScript {
             scope: Bytes::new(),
             no_puts: has_argument("puts", "no")?,
             no_deletes: has_argument("deletes", "no")?,
+            includes_reserved: false,
             wants_prev_values: has_argument("prev", "yes")?,
             requires_leader: has_argument("leader", "yes")?,
             reports_progress: progress.is_some(),

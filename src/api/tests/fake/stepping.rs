@@ -39,7 +39,7 @@ pub(crate) fn notify_and_poll<F: Future + Unpin>(
 
 /// Returns all keys, with `#` for the marker of reserved keys.
 pub(crate) fn all_keys(store: &Store) -> Vec<String> {
-    let all = store.range(KeyRange::all()).serializable().wait().unwrap();
+    let all = store.range(KeyRange::all()).include_reserved().serializable().wait().unwrap();
     all.kvs
         .iter()
         .map(|kv| kv.key().escape_ascii().to_string().replace("\\xffquorate/", "#"))

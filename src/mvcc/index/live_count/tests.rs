@@ -15,7 +15,8 @@ fn a_count_never_includes_newer_changes() {
                 // Vary the delay, so that the reader loads the count at different points of the
                 // update.
                 (0..main % 61).for_each(|_| std::hint::spin_loop());
-                count.apply(LivenessChange { revision: Revision::new(main), is_live: true });
+                let revision = Revision::new(main);
+                count.apply(LivenessChange { revision, is_live: true, is_reserved: main % 3 == 0 });
                 published.store(main, Release);
             }
         });
@@ -23,7 +24,7 @@ fn a_count_never_includes_newer_changes() {
         let mut counts = 0;
         while at < LAST {
             at = published.load(Acquire);
-            while let Some(live) = count.live_at(Revision::new(at)) {
+            while let Some(live) = count.live_at(Revision::new(at), ReservedKeys::Included) {
                 assert_eq!(u64::try_from(live).unwrap(), at);
                 counts += 1;
                 if at == LAST {

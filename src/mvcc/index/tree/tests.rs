@@ -62,12 +62,12 @@ struct WalkCounter {
 impl Visitor for WalkCounter {
     fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()> {
         self.leaves += 1;
-        self.live += leaf.count_live(slots, self.at.into());
+        self.live += leaf.count_live(slots, self.at.into(), ReservedKeys::Included);
         ControlFlow::Continue(())
     }
 
     fn visit_node(&mut self, count: &LiveCount) -> bool {
-        let Some(live) = count.live_at(self.at) else { return false };
+        let Some(live) = count.live_at(self.at, ReservedKeys::Included) else { return false };
         self.live += live;
         true
     }

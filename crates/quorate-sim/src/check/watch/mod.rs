@@ -38,6 +38,7 @@ pub struct WatcherSpec {
     pub from: Option<Revision>,
     pub no_puts: bool,
     pub no_deletes: bool,
+    pub includes_reserved: bool,
     pub wants_prev_values: bool,
     /// The watcher reports progress without a request.
     pub reports_progress: bool,
@@ -48,9 +49,11 @@ pub struct WatcherSpec {
 }
 
 impl WatcherSpec {
-    /// Returns whether the watched range contains a key, which is given with its scope.
+    /// Returns whether the watcher selects a key, which is given with its scope.
     pub fn covers(&self, key: &[u8]) -> bool {
+        let start = || [&self.scope[..], self.range.start()].concat();
         key.strip_prefix(self.scope.as_ref()).is_some_and(|inner| self.range.contains(inner))
+            && (self.includes_reserved || !super::model::is_skipped(&start(), key))
     }
 
     fn selects_event(&self, key: &[u8], is_put: bool) -> bool {

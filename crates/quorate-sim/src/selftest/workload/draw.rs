@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::{HOT_KEYS, KvClient, LARGE_VALUE_BYTES, MAX_NESTING};
+use crate::check::lock::reserved_prefix;
 use crate::history::Operation;
 use quorate::internals::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand, Query,
@@ -157,6 +158,7 @@ impl KvClient {
     fn draw_query(&mut self) -> Query {
         let mut query = Query::new(self.draw_range());
         query.limit = if self.rng.chance(500_000) { self.rng.position(20) } else { 0 };
+        query.skips_reserved = self.rng.chance(600_000);
         query.count_only = self.rng.chance(100_000);
         let rare = self.workload.mix.options;
         if self.rng.chance(rare) {
@@ -200,6 +202,10 @@ impl KvClient {
     }
 
     fn draw_range(&mut self) -> KeyRange {
+        if self.rng.chance(50_000) {
+            // This range starts among the reserved keys, and so skips none of them.
+            return KeyRange::from(reserved_prefix("lock")..);
+        }
         match self.rng.below(4) {
             0 => KeyRange::all(),
             1 => KeyRange::from(self.key()..),

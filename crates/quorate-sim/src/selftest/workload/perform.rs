@@ -44,10 +44,11 @@ impl CheckedCaller {
 
         let response = match op {
             Operation::Range { query, serializable }
-                if index.is_multiple_of(2) && *query == Query::new(query.range.clone()) =>
+                if index.is_multiple_of(2) && is_plain(query) =>
             {
                 let read =
                     store.chunks(query.range.clone()).chunk_keys(CHUNK_KEYS).timeout(timeout);
+                let read = if query.skips_reserved { read } else { read.include_reserved() };
                 read_chunks(if *serializable { read.serializable() } else { read }).await
             }
             _ => perform(store, op, timeout).await,
@@ -75,6 +76,11 @@ impl CheckedCaller {
         }
         self.cluster.failure().map_or(Ok(()), Err)
     }
+}
+
+/// Returns whether a read in chunks has all options of the query.
+fn is_plain(query: &Query) -> bool {
+    *query == Query { skips_reserved: query.skips_reserved, ..Query::new(query.range.clone()) }
 }
 
 /// Reads a range in chunks, and combines them into the response that a single read would return.
@@ -114,6 +120,7 @@ macro_rules! with_query_options {
             .min_create_revision(created.min)
             .max_create_revision(created.max)
             .at(query.at.unwrap_or_default());
+        let read = if query.skips_reserved { read } else { read.include_reserved() };
         let read = if query.keys_only { read.keys_only() } else { read };
         if query.count_only { read.count_only() } else { read }
     }};

@@ -242,6 +242,7 @@ impl Consumer {
     /// Lists a range, and returns options for a watcher that starts at the next revision.
     async fn list(&mut self, target: &Endpoint, options: &WatcherSpec) -> Option<WatcherSpec> {
         let read = scoped_store(&target.store, options).range(options.range.clone()).serializable();
+        let read = if options.includes_reserved { read.include_reserved() } else { read };
         let listed = read.timeout(LIST_TIMEOUT).await.ok()?;
         let at = listed.header.revision;
         self.check_list_revision(options, at)?;

@@ -5,14 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Consumer, ConsumerBehavior};
+use crate::check::lock::HOLDER_SCOPE;
 use crate::check::watch::WatcherSpec;
 use crate::selftest::workload::draw;
 use quorate::watch::Watch;
 use quorate::{KeyRange, Revision, Store};
 
-/// The key prefixes of scoped handles: all numbered keys, the first 100 of them, and the keys of
-/// nested transactions.
-const SCOPES: [&str; 3] = ["k", "k00", "n1/"];
+/// The key prefixes of scoped handles: all numbered keys, the first 100 of them, the keys of
+/// nested transactions, and the reserved keys of the holders.
+const SCOPES: [&str; 4] = ["k", "k00", "n1/", HOLDER_SCOPE];
 
 impl Consumer {
     pub(super) fn draw_behavior(&mut self) -> ConsumerBehavior {
@@ -47,6 +48,7 @@ impl Consumer {
             from: from.map(Revision::new),
             no_puts: self.rng.chance(100_000),
             no_deletes: self.rng.chance(100_000),
+            includes_reserved: self.rng.chance(400_000),
             wants_prev_values: self.rng.chance(500_000),
             reports_progress: self.rng.chance(300_000),
             fragment_bytes: self.rng.chance(250_000).then(|| self.rng.position(400) + 1),
@@ -91,6 +93,9 @@ macro_rules! with_options {
         }
         if options.no_deletes {
             watch = watch.no_deletes();
+        }
+        if options.includes_reserved {
+            watch = watch.include_reserved();
         }
         if options.wants_prev_values {
             watch = watch.prev_values();

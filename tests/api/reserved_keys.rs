@@ -17,6 +17,7 @@ test_both! {
     chunks_and_listings_continue_after_many_reserved_keys,
     a_lock_of_the_scope_is_no_conflict_for_a_function,
     an_option_includes_the_reserved_keys,
+    a_function_counts_a_range_once,
 }
 
 fn names(kvs: &[KeyValue]) -> Vec<String> {
@@ -191,5 +192,20 @@ async fn an_option_includes_the_reserved_keys(via: Via) -> anyhow::Result<()> {
     assert_eq!(typed.range(..).include_reserved().await?.count, 3);
     assert_eq!(typed.cache(..).include_reserved().await?.len()?, 3);
     assert_eq!(typed.watch(..).include_reserved().list().await?.kvs.len(), 3);
+    Ok(())
+}
+
+/// REC-27
+async fn a_function_counts_a_range_once(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    scope_with_two_keys(&store).await?;
+    let write = store.transact(async |tx| {
+        for number in 0..200 {
+            tx.range(KeyRange::prefix("app/")).await?;
+            tx.range(KeyRange::prefix(format!("app/{number}/"))).await?;
+        }
+        tx.put("done", "")
+    });
+    write.await?;
     Ok(())
 }

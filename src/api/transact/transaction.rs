@@ -13,7 +13,7 @@ use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER, ReservedKeys};
+use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER, RangeSet, ReservedKeys};
 use crate::requests::Freshness;
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
@@ -55,8 +55,9 @@ pub struct Transaction {
     /// The keys that were read, each with its modification revision, or with 0 if the key did not
     /// exist.
     reads: BTreeMap<Bytes, Revision>,
-    /// The ranges that were read. Like all keys here, they include the prefix of the scope.
-    ranges: Vec<KeyRange>,
+    /// The union of the ranges that were read. Like all keys here, they include the prefix of the
+    /// scope.
+    ranges: RangeSet,
     writes: BTreeMap<Bytes, BufferedWrite>,
     /// The jobs to enqueue, in order.
     enqueues: Vec<OpCommand>,
@@ -82,7 +83,7 @@ impl Transaction {
             skips_reserved: true,
             revision: store.info().revision,
             reads: BTreeMap::new(),
-            ranges: Vec::new(),
+            ranges: RangeSet::default(),
             writes: BTreeMap::new(),
             enqueues: Vec::new(),
             failed_read: None,
@@ -145,7 +146,8 @@ impl Transaction {
     ///
     /// All these keys count as read. A key that another client creates in the range is also a
     /// conflict. The number of keys and ranges that the function reads or writes must be within
-    /// `max_txn_ops`. A range that spans the reserved keys of the scope counts as two.
+    /// `max_txn_ops`. Ranges that overlap count as one, and a range that spans the reserved keys of
+    /// the scope as two.
     ///
     /// The read [skips](super::Transact::include_reserved) reserved keys. A change of a lock or a
     /// queue of this handle's scope is then no conflict. In a nested scope it can be one.
@@ -186,12 +188,12 @@ impl Transaction {
         if reserved == ReservedKeys::Skipped && range.contains(gap.start()) {
             let (start, end) = range.to_wire();
             let (gap_start, gap_end) = gap.to_wire();
-            self.ranges.push(KeyRange::from_wire(start, gap_start));
+            self.ranges.insert(&KeyRange::from_wire(start, gap_start));
             if range.contains(&gap_end) {
-                self.ranges.push(KeyRange::from_wire(gap_end, end));
+                self.ranges.insert(&KeyRange::from_wire(gap_end, end));
             }
         } else {
-            self.ranges.push(range);
+            self.ranges.insert(&range);
         }
         Ok(result.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
     }
@@ -406,7 +408,7 @@ impl Transaction {
         if isolation != Isolation::ReadCommitted {
             // A range condition detects only puts. Deletions are detected by the conditions on the
             // individual keys that were read.
-            for range in self.ranges {
+            for range in self.ranges.ranges() {
                 add_compare(range, CompareOperator::Less, self.revision.next());
             }
             for (key, mod_revision) in self.reads {

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 
 use super::{HOT_KEYS, KvClient, LARGE_VALUE_BYTES, MAX_NESTING};
-use crate::check::lock::reserved_prefix;
 use crate::history::Operation;
 use quorate::internals::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand, Query,
@@ -202,10 +201,6 @@ impl KvClient {
     }
 
     fn draw_range(&mut self) -> KeyRange {
-        if self.rng.chance(50_000) {
-            // This range starts among the reserved keys, and so skips none of them.
-            return KeyRange::from(reserved_prefix("lock")..);
-        }
         match self.rng.below(4) {
             0 => KeyRange::all(),
             1 => KeyRange::from(self.key()..),
@@ -230,6 +225,10 @@ impl KvClient {
     }
 }
 
+/// Returns a key. Every eighth one is reserved, so that ranges span such keys and start at them.
+///
+/// Its kind is unknown to the library, which therefore accepts plain writes of it.
 pub(super) fn key_name(number: u64) -> Bytes {
-    Bytes::from(format!("k{number:04}"))
+    let suffix: &[u8] = if number % 8 == 3 { b"/\xffquorate/other" } else { b"" };
+    [format!("k{number:04}").as_bytes(), suffix].concat().into()
 }

@@ -38,6 +38,12 @@ const TOLERATED_ENVELOPES: usize = 32;
 /// How long a slow receiver takes for one envelope of the backlog.
 const SLOW_DELIVERY: Duration = Duration::from_millis(2);
 
+/// The size of a burst of large envelopes, and the largest size of one of them.
+const BURST_BYTES: usize = 64 << 20;
+const BURST_ENVELOPE_BYTES: usize = 1 << 20;
+/// The number of envelopes of a burst that must arrive. A full queue may drop the others.
+const MIN_BURST_ARRIVALS: usize = 8;
+
 /// The number of envelopes for a peer that takes none: 256 MiB, which exceeds all socket buffers.
 const FLOOD_ENVELOPES: usize = 4096;
 
@@ -54,6 +60,8 @@ const FLOOD_ENVELOPES: usize = 4096;
 ///
 /// - **Sizes.** Envelopes and the messages of `send_to` arrive unchanged and with their sender, up
 ///   to their largest sizes.
+/// - **Bursts.** Of 64 MiB of large envelopes that are sent together, at least eight envelopes
+///   arrive. A transport fails if it puts them all into a request that its receiver refuses.
 /// - **Lanes.** An urgent envelope overtakes a backlog of bulk envelopes.
 /// - **Blocking.** No send takes two seconds, even if the peer is down or reads nothing.
 /// - **Joining.** Envelopes have the id that the node gets after the start of its transport.
@@ -171,6 +179,7 @@ impl CheckSteps {
         self.set_peers(&b, &[&a.peer])?;
         self.check_sizes(&a, &b)?;
         self.check_sizes(&b, &a)?;
+        self.check_burst(&a, &b)?;
         self.check_lanes(&a, &b)?;
         let release = b.receiver.hold_bulk(self.timeout);
         self.flood(&a, &b.peer)?;
@@ -281,6 +290,38 @@ impl CheckSteps {
         let case = "although `max_message_bytes` allows it: split it, or use a stream";
         for bytes in [MIN_MESSAGE_BYTES, self.max_message_bytes] {
             self.check_envelope(from, to, to.peer.id, Lane::Bulk, bytes, case)?;
+        }
+        Ok(())
+    }
+
+    fn check_burst(&mut self, from: &CheckedMember, to: &CheckedMember) -> Result<()> {
+        let bytes = self.max_message_bytes.min(BURST_ENVELOPE_BYTES);
+        let count = BURST_BYTES / bytes;
+        let envelope = backlog_message(bytes);
+        let send = || from.transport.send(to.peer.id, Lane::Bulk, envelope.clone());
+
+        // The receiver holds up one envelope, so that the whole burst waits in the sender's queue.
+        let release = to.receiver.hold_bulk(self.timeout);
+        self.call("send", send)?;
+        while to.arrivals.recv_timeout(self.timeout / ATTEMPTS).is_ok() {}
+        for _ in 0..count {
+            self.call("send", send)?;
+        }
+        drop(release);
+
+        let case = "after a burst of large envelopes";
+        let earlier = self.check_envelope(from, to, to.peer.id, Lane::Bulk, SMALL_BYTES, case)?;
+        // That envelope may have overtaken the burst.
+        let later = std::iter::from_fn(|| to.arrivals.recv_timeout(self.timeout / 5).ok());
+        let later = later.filter(|arrival| matches!(arrival, CheckArrival::Backlog));
+        let arrived = earlier + later.take(MIN_BURST_ARRIVALS.saturating_sub(earlier)).count();
+        if arrived < MIN_BURST_ARRIVALS {
+            return Err(violation(format!(
+                "of a burst of {} envelopes of {bytes} bytes, only {arrived} arrive (minimum \
+                 {MIN_BURST_ARRIVALS}): limit the size of a request to what its receiver accepts, \
+                 and let the queue hold at least {MIN_BURST_ARRIVALS} such envelopes",
+                count + 1
+            )));
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use super::*;
 enum TransportMistake {
     DropsLargeEnvelopes,
     TruncatesLargeEnvelopes,
+    SendsItsWholeQueue,
     OmitsSearch,
     NamesTheReceiver,
     KeepsItsFirstId,
@@ -27,6 +28,9 @@ enum TransportMistake {
 
 /// The largest payload of a UDP datagram.
 const DATAGRAM_BYTES: usize = 65_507;
+
+/// The largest body of a request that the web framework axum accepts by default.
+const BODY_BYTES: usize = 2 << 20;
 
 #[derive(Clone)]
 struct TestPort {
@@ -59,7 +63,16 @@ impl ThreadTransport {
             if self.makes(TransportMistake::KeepsItsFirstId) { *first_id } else { inbox.id() };
         thread::spawn(move || {
             let mut first = None;
-            for envelope in envelopes {
+            let requests = envelopes.iter().map(|oldest: Bytes| {
+                let mut request = vec![oldest];
+                if mistake == Some(TransportMistake::SendsItsWholeQueue) {
+                    request.extend(envelopes.try_iter());
+                }
+                request
+            });
+            let fits =
+                |request: &Vec<Bytes>| request.iter().map(Bytes::len).sum::<usize>() <= BODY_BYTES;
+            for envelope in requests.filter(fits).flatten() {
                 let Some(port) = ports.lock().get(&peer.address).cloned() else { continue };
                 let first = first.get_or_insert_with(|| port.inbox.clone());
                 let is_known = port.peers.lock().iter().any(|known| known.id == from);
@@ -163,6 +176,7 @@ fn each_typical_mistake_fails_with_its_reason() {
     let cases = [
         (TransportMistake::DropsLargeEnvelopes, "65536 bytes on the lane Bulk is lost although"),
         (TransportMistake::TruncatesLargeEnvelopes, "arrives changed, with 65507 bytes"),
+        (TransportMistake::SendsItsWholeQueue, "limit the size of a request"),
         (TransportMistake::OmitsSearch, "from `send_to` is lost"),
         (TransportMistake::NamesTheReceiver, "arrives from Member"),
         (TransportMistake::KeepsItsFirstId, "arrives from Member"),

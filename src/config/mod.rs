@@ -53,7 +53,11 @@ pub(crate) fn tokens_match(one: &str, other: &str) -> bool {
 
 impl Config {
     /// Sets a separate directory for the log, for example on a disk with fast syncs.
-    /// It must not be the data directory itself. Default: a directory inside the data directory.
+    /// It must not be the data directory itself. Default: `wal` inside the data directory.
+    ///
+    /// The node does not move its log. To change this setting, stop the node, and move the files
+    /// of the old directory into the new one. A node that finds no log there treats its data as
+    /// lost, and needs a quorum of other members to return.
     #[must_use]
     pub fn wal_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.wal_dir = Some(dir.into());

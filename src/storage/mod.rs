@@ -335,6 +335,22 @@ impl LockedDirs {
         Err(Error::corrupt(text))
     }
 
+    /// Returns the setting whose directory has no data, although the other directory has some.
+    ///
+    /// A changed setting or a missing mount is a more likely cause of that than corruption.
+    pub fn empty_directory(&self) -> Option<&'static str> {
+        let StorageOptions { data_dir, wal_dir, .. } = &self.options;
+        let has_identity = identity::read(&*self.vfs, data_dir).ok()?.is_some();
+        let has_log = !wal::list(&*self.vfs, wal_dir).ok()?.is_empty();
+        let has_snapshots =
+            || list(&*self.vfs, &self.snapshot_dir).is_ok_and(|names| !names.is_empty());
+        match (has_identity, has_log) {
+            (true, false) => Some("wal_dir"),
+            (false, true) if !wal_dir.starts_with(data_dir) && !has_snapshots() => Some("data_dir"),
+            _ => None,
+        }
+    }
+
     /// Opens the data of the member `name`. Returns `None` if there is no data.
     ///
     /// `receiver` receives the newest snapshot, and the entries after it that are known to be

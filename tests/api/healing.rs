@@ -106,6 +106,50 @@ fn a_corrupt_log_or_snapshot_or_identity_is_set_aside() {
     cluster.assert_equal_hashes();
 }
 
+/// CFG-3: All members get a new directory, and their files stay in the old one.
+#[test]
+fn a_directory_without_its_files_is_named_before_any_other_advice() {
+    let cluster = bootstrap_with_log_dirs();
+    cluster.store_at(0).put("k", VALUE).wait().unwrap();
+    let stop_all = || (0..3).for_each(|member| cluster.crash(member).wait().unwrap());
+    let assert_named = |member, setting| {
+        let obstacle = wait_for_obstacle(&cluster, member, "bootstrap a new cluster");
+        assert!(obstacle.starts_with(&format!("check {setting} first")), "{obstacle}");
+        assert!(!obstacle.contains("corrupt"), "{obstacle}");
+    };
+    let new_dir = |member| cluster.path(&format!("m{member}-new"));
+
+    stop_all();
+    for member in 0..3 {
+        let moved = config(&cluster, member).wal_dir(new_dir(member));
+        cluster.start_with(member, moved).wait().unwrap();
+    }
+    (0..3).for_each(|member| assert_named(member, "wal_dir"));
+
+    stop_all();
+    let alone = bare_config(&cluster, 0).wal_dir(new_dir(0));
+    assert_says(&fail_to_open(&cluster, 0, alone), "check wal_dir first");
+    let old_dir = |member| cluster.path(&format!("m{member}-old"));
+    for member in 0..3 {
+        fs::rename(cluster.dir(member), old_dir(member)).unwrap();
+        cluster.start_with(member, config(&cluster, member)).wait().unwrap();
+    }
+    (0..3).for_each(|member| assert_named(member, "data_dir"));
+
+    stop_all();
+    for member in 0..3 {
+        fs::remove_dir_all(cluster.dir(member)).unwrap();
+        fs::rename(old_dir(member), cluster.dir(member)).unwrap();
+        fs::remove_dir_all(new_dir(member)).unwrap();
+        fs::rename(log_dir(&cluster, member), new_dir(member)).unwrap();
+        let moved = config(&cluster, member).wal_dir(new_dir(member));
+        cluster.start_with(member, moved).wait().unwrap();
+    }
+    cluster.settle(3);
+    assert_eq!(value(&cluster.store_at(0), "k").unwrap(), VALUE.as_bytes());
+    assert!((0..3).all(|member| cluster.at(member).status().healings == 0));
+}
+
 /// BST-22
 #[test]
 fn corrupt_files_stay_until_a_quorum_has_agreed() {

@@ -38,6 +38,12 @@ pub enum SearchCause {
     Empty,
     /// The data directory is corrupt. Contains the text of the storage error.
     Corrupt(String),
+    /// The directory of `setting` has no data, but the node's other directory has. `error` is the
+    /// text of the storage error.
+    MissingFiles {
+        setting: &'static str,
+        error: String,
+    },
     Outdated,
     /// A copy of the data directory has taken over the member while this node was running.
     Superseded,
@@ -54,6 +60,9 @@ impl fmt::Display for SearchCause {
         match self {
             Self::Empty => f.write_str("its data directory is empty"),
             Self::Corrupt(error) => write!(f, "its data directory is corrupt ({error})"),
+            Self::MissingFiles { setting, error } => {
+                write!(f, "the files of its {setting} are missing ({error})")
+            }
             Self::Outdated | Self::Superseded => f.write_str("its data directory is an old copy"),
             Self::DirectoryLost => f.write_str("its data directory was deleted or replaced"),
             Self::Diverged => f.write_str("its state differs from the state of a majority"),
@@ -64,12 +73,29 @@ impl fmt::Display for SearchCause {
 }
 
 impl SearchCause {
+    /// Returns what an operator should try before giving up the data, if it may be intact.
+    pub fn first_advice(&self) -> Option<String> {
+        let Self::MissingFiles { setting, .. } = self else { return None };
+        Some(format!(
+            "check {setting} first: if it has changed, or its disk is not mounted, stop this node, \
+             and correct that or move the files there"
+        ))
+    }
+
+    /// Returns `text`, after the [first advice](Self::first_advice) if there is one.
+    pub(super) fn after_advice(&self, text: &str) -> String {
+        self.first_advice()
+            .map_or_else(|| text.to_owned(), |advice| format!("{advice}; otherwise {text}"))
+    }
+
     /// Returns the error kind with which the node halts if it may not heal.
     ///
     /// Returns `None` if the cause is not a fault.
     fn fault(&self) -> Option<ErrorKind> {
         match self {
-            Self::Corrupt(_) | Self::Diverged => Some(ErrorKind::Corrupt),
+            Self::Corrupt(_) | Self::MissingFiles { .. } | Self::Diverged => {
+                Some(ErrorKind::Corrupt)
+            }
             Self::Outdated | Self::Superseded => Some(ErrorKind::DataLost),
             Self::Empty | Self::DirectoryLost | Self::Removed | Self::Unopened => None,
         }
@@ -180,7 +206,8 @@ impl Healing {
             None => None,
         };
         if let Some((objection, kind)) = objection.zip(cause.fault()) {
-            let text = format!("this node does not heal: {cause}, and {objection}");
+            let text =
+                cause.after_advice(&format!("this node does not heal: {cause}, and {objection}"));
             return Stage::Halted(MemberState::DataLost, Error::new(kind, text));
         }
         if *cause != SearchCause::Empty {

@@ -53,7 +53,9 @@ pub(super) fn obstacle(view: &LifecycleView<'_>) -> Option<String> {
         }
         (_, MemberState::Searching) => Some(search_obstacle(view)),
         (Stage::Searching(UnusedDirectory { cause, .. }), _) => {
-            Some(format!("this node needs a new id, because {cause}: {}", search_obstacle(view)))
+            let text =
+                format!("this node needs a new id, because {cause}: {}", search_obstacle(view));
+            Some(cause.after_advice(&text))
         }
         _ if view.cluster_to_join().is_some() => Some(search_obstacle(view)),
         (_, MemberState::Bootstrapping) if !view.cx.has_contact() => Some(

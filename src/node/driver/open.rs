@@ -92,8 +92,18 @@ pub fn open(
             (Some(storage), is_outdated.then_some(SearchCause::Outdated))
         }
         Ok(None) => (None, Some(SearchCause::Empty)),
-        Err(error) if error.is_corrupt() && has_seeds => {
-            (None, Some(SearchCause::Corrupt(error.to_string())))
+        Err(mut error) if error.is_corrupt() => {
+            let cause = match dirs.empty_directory() {
+                Some(setting) => SearchCause::MissingFiles { setting, error: error.to_string() },
+                None => SearchCause::Corrupt(error.to_string()),
+            };
+            if !has_seeds {
+                if let Some(advice) = cause.first_advice() {
+                    error.add_note(advice);
+                }
+                return Err(error);
+            }
+            (None, Some(cause))
         }
         Err(error) => return Err(error),
     };

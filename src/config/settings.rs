@@ -172,7 +172,8 @@ define_config! {
     ///
     /// The exact time is between one and two times this value, and differs between members. A
     /// shorter timeout replaces a failed Raft leader sooner, but a slow disk or a busy machine may
-    /// cause needless elections. Use the same value on all members. Default: 1 s. Minimum: 5
+    /// cause needless elections. Use the same value on all members, except while you
+    /// [change it](crate::guides::operations#change-the-timeouts). Default: 1 s. Minimum: 5
     /// heartbeat intervals. Maximum: 50 s.
     ///
     /// The minimum TTL of a [session](crate::Store::session) is 3 election timeouts plus 10

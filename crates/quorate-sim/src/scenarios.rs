@@ -21,6 +21,7 @@ mod locks;
 mod loops;
 mod members;
 mod message_sizes;
+mod mixed_timeouts;
 mod nested_guards;
 mod opened_sessions;
 mod outages;

@@ -26,7 +26,7 @@ pub const REQUEST_ALLOWANCE: Factor = ONE.times(2);
 
 // ---- the health of the members
 
-/// The interval between the progress reports of the leader.
+/// The longest interval between the progress reports of the leader.
 pub const PROGRESS_REPORT: Factor = ratio(1, 4);
 /// The autopilot prefers other learners to a learner that it has not heard for this time.
 pub const LEARNER_SUSPECT: Factor = ratio(1, 3);

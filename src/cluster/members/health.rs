@@ -13,7 +13,7 @@ use super::links::Links;
 use super::report::{MemberProgress, ProgressReport};
 use super::upgrade::due_raise;
 use crate::base::ids::{Index, NodeId};
-use crate::base::time::{Instant, nanos, timeouts};
+use crate::base::time::{Instant, nanos};
 use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
@@ -311,8 +311,7 @@ impl<'a> HealthHandler<'a> {
         let is_stalled = self.health.is_stalled(self.cx, self.machine, self.consensus);
         let is_urgent = is_awaited || is_stalled != self.health.last_report.is_stalled;
         if (is_urgent || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
-            let interval = timeouts::PROGRESS_REPORT.of(self.cx.settings.election);
-            self.health.next_report_at = self.cx.now.after(interval);
+            self.health.next_report_at = self.cx.now.after(self.cx.settings.progress_interval());
             note_acknowledged(self.cx, self.consensus);
             let Self { cx, machine, consensus, disk, health, .. } = self;
             health.set_report(cx, health.report(cx, machine, consensus, disk));

@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::base::ids::Index;
 use crate::base::time::{Instant, timeouts};
 
-/// The maximum number of remembered reports. A leader usually sends 12 within `timeouts::LAG`.
-const MAX_SAMPLES: usize = 64;
+/// The maximum number of remembered reports. A leader sends 12 or more within `timeouts::LAG`.
+const MAX_SAMPLES: u32 = 64;
 
 /// The commit index of the cluster, now and [`timeouts::LAG`] ago.
 #[derive(Debug, Default)]
@@ -46,8 +46,10 @@ impl CommitHistory {
             self.samples.pop_front();
         }
         self.latest = commit;
-        if self.samples.len() < MAX_SAMPLES {
-            let due_at = now.after(timeouts::LAG.of(election));
+        // Spread the samples over the whole time, however frequent the reports are.
+        let lag = timeouts::LAG.of(election);
+        let due_at = now.after(lag);
+        if self.samples.back().is_none_or(|last| due_at.since(last.due_at) > lag / MAX_SAMPLES) {
             self.samples.push_back(CommitSample { commit, due_at });
         }
     }

@@ -7,8 +7,9 @@
 //! - If the link between two followers is cut, one of them gets no reports from the other. They
 //!   could not elect a new leader, so the current one must not stop.
 //!
-//! Each follower sends a [`LinkReport`] once per election timeout. Times are counted in ticks and
-//! in these periods, so a pause of this process does not look like a fault of a link.
+//! Each follower sends a [`LinkReport`] at least once per election timeout. Times are counted in
+//! ticks and in *periods* of an election timeout, so a pause of this process does not look like a
+//! fault of a link.
 
 use std::time::Duration;
 
@@ -54,6 +55,7 @@ impl_encode!(struct LinkReport { heard, unheard, received, is_busy, has_overdue_
 /// What this member has observed about the links.
 #[derive(Debug, Default)]
 pub struct Links {
+    period_ends_at: Instant,
     next_report_at: Instant,
     /// Whether a member was added to `heard`, which causes an additional report.
     has_new_link: bool,
@@ -65,6 +67,8 @@ pub struct Links {
     missed_reports: VecMap<NodeId, u32>,
     /// On a follower: the sequence number that its next write had at the start of this period.
     next_sequence: u64,
+    /// On a follower: the same for the previous period. A pending write below it is overdue.
+    overdue_sequence: u64,
     /// On the leader: the index of its last padded entry, and the earliest time for another one.
     padded_index: Index,
     next_padding_at: Instant,
@@ -124,12 +128,14 @@ impl Links {
         let is_receiving = leader.is_some_and(|leader| cx.peers.take_bulk_arrival(leader));
         self.is_busy |= is_receiving || disk.is_overdue() || disk.is_full();
         self.is_busy |= snapshots.delays_transfer(cx);
-        let is_period_over = cx.now >= self.next_report_at;
-        let has_overdue_write = is_period_over && writes.oldest_sequence() < self.next_sequence;
-        if is_period_over {
-            self.next_report_at = cx.now.after(cx.settings.election);
+        if cx.now >= self.period_ends_at {
+            self.period_ends_at = cx.now.after(cx.settings.election);
+            self.overdue_sequence = self.next_sequence;
             self.next_sequence = writes.next_sequence();
             self.count_period(cx, conf);
+        }
+        if cx.now >= self.next_report_at {
+            self.next_report_at = cx.now.after(cx.settings.link_report_interval());
         } else if !self.has_new_link {
             return;
         }
@@ -142,7 +148,7 @@ impl Links {
             unheard: unheard.map(|(id, _)| *id).collect(),
             received: consensus.last_index_in_term(),
             is_busy: std::mem::take(&mut self.is_busy),
-            has_overdue_write,
+            has_overdue_write: writes.oldest_sequence() < self.overdue_sequence,
         });
         for id in cx.peers.others() {
             // This member may lag, and not know yet that a member that it hears has become a voter.

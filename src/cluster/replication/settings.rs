@@ -77,6 +77,22 @@ impl ReplicationSettings {
         self.heartbeat * 2
     }
 
+    /// Returns the interval between the progress reports of a leader.
+    ///
+    /// A follower judges the reports by its own election timeout, which can be shorter than the
+    /// leader's, but has at least five heartbeat intervals.
+    pub fn progress_interval(&self) -> Duration {
+        timeouts::PROGRESS_REPORT.of(self.election).min(self.heartbeat * 5 / 2)
+    }
+
+    /// Returns the interval between the reports of a follower on its links.
+    ///
+    /// The receiver counts a link as working for at least two of its own election timeouts, which
+    /// are at least ten heartbeat intervals.
+    pub fn link_report_interval(&self) -> Duration {
+        self.election.min(self.heartbeat * 10)
+    }
+
     /// Returns the timeout of idle transfers and internal writes.
     pub fn give_up_timeout(&self) -> Duration {
         timeouts::GIVE_UP.of(self.election)

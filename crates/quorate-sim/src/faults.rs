@@ -29,6 +29,8 @@ pub enum Fault {
     CutLink,
     /// The links of a member lose large envelopes, as with a wrong MTU.
     SizeLimit,
+    /// Some links lose every n-th envelope, at most every third one.
+    PeriodicLoss,
     /// Envelopes from one member to another take longer.
     SlowLink,
     /// The links of a member have little bandwidth, so its bulk envelopes wait for each other.
@@ -85,11 +87,12 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::Partition,
         Self::OneWay,
         Self::CutLink,
         Self::SizeLimit,
+        Self::PeriodicLoss,
         Self::SlowLink,
         Self::Congestion,
         Self::FalseCrash,
@@ -143,6 +146,7 @@ impl Fault {
             Self::OneWay => "one-way partition",
             Self::CutLink => "cut link",
             Self::SizeLimit => "size limit",
+            Self::PeriodicLoss => "periodic loss",
             Self::SlowLink => "slow link",
             Self::Congestion => "congestion",
             Self::FalseCrash => "false crash",
@@ -403,6 +407,7 @@ impl Profile {
                     Fault::OneWay,
                     Fault::CutLink,
                     Fault::SizeLimit,
+                    Fault::PeriodicLoss,
                     Fault::SlowLink,
                     Fault::Congestion,
                     Fault::FalseCrash,

@@ -30,6 +30,25 @@ struct Link {
     slow: Duration,
     /// Whether envelopes wait until a test delivers them.
     held: bool,
+    periodic_loss: Option<PeriodicLoss>,
+}
+
+/// The loss of the first `lost` envelopes in each `period` of envelopes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PeriodicLoss {
+    pub(super) lost: u64,
+    pub(super) period: u64,
+    /// The position of the next envelope in its period.
+    pub(super) position: u64,
+}
+
+impl PeriodicLoss {
+    /// Counts an envelope, and returns whether it is lost.
+    fn count_envelope(&mut self) -> bool {
+        let is_lost = self.position < self.lost;
+        self.position = (self.position + 1) % self.period;
+        is_lost
+    }
 }
 
 /// A low bandwidth for a while.
@@ -165,7 +184,9 @@ impl Network {
     /// Decides at random what happens to the next message from one member to another.
     pub(super) fn draw_delivery(&mut self, from: usize, to: usize) -> Delivery {
         let link = self.links.get(from * self.members + to).copied().unwrap_or_default();
-        if link.cuts > 0 || self.rng.chance(self.loss) {
+        let periodic_loss = self.link(from, to).and_then(|link| link.periodic_loss.as_mut());
+        let is_due = periodic_loss.is_some_and(PeriodicLoss::count_envelope);
+        if link.cuts > 0 || is_due || self.rng.chance(self.loss) {
             return Delivery::Lost;
         }
         if link.held {
@@ -288,6 +309,12 @@ impl Network {
         }
     }
 
+    pub(super) fn lose_periodically(&mut self, from: usize, to: usize, loss: Option<PeriodicLoss>) {
+        if let Some(link) = self.link(from, to) {
+            link.periodic_loss = loss;
+        }
+    }
+
     /// Sets whether new envelopes from one member to another wait until a test delivers them.
     #[cfg(feature = "selftest")]
     pub(super) fn hold(&mut self, from: usize, to: usize, held: bool) {
@@ -296,7 +323,7 @@ impl Network {
         }
     }
 
-    /// Removes all cuts, additional delays and limits. Held links stay held.
+    /// Removes all cuts, periodic losses, additional delays and limits. Held links stay held.
     pub(super) fn heal(&mut self) {
         self.heal_count += 1;
         self.bandwidths.clear();

@@ -66,6 +66,8 @@ pub(crate) enum ActiveFault {
     SlowLink { from: usize, to: usize },
     /// The links of a member lose large envelopes.
     SizeLimit(usize),
+    /// These links lose every n-th envelope.
+    PeriodicLoss { links: Vec<(usize, usize)> },
     /// A disk has an additional delay.
     SlowDisk(usize),
     /// The size of a disk is limited.

@@ -106,6 +106,12 @@ impl FaultHandler<'_> {
                 self.world.network.limit_size(position, usize::MAX);
                 (Fault::SizeLimit, self.world.machines.name(position))
             }
+            ActiveFault::PeriodicLoss { links } => {
+                for (from, to) in links {
+                    self.world.network.lose_periodically(from, to, None);
+                }
+                (Fault::PeriodicLoss, "links restored".to_owned())
+            }
             ActiveFault::SlowDisk(position) => {
                 self.world.machines[position].disk_delay = Duration::ZERO;
                 (Fault::SlowDisk, self.world.machines.name(position))
@@ -139,6 +145,7 @@ impl FaultHandler<'_> {
             Fault::OneWay => self.links().cut_one_way(position, duration),
             Fault::CutLink => self.links().cut_both_ways(position, duration),
             Fault::SizeLimit => Some(self.links().limit_size(position, duration)),
+            Fault::PeriodicLoss => self.links().lose_periodically(duration),
             Fault::Congestion => Some(self.links().congest(position, duration)),
             Fault::SlowLink => self.links().slow_link(position, duration),
             Fault::FalseCrash => {

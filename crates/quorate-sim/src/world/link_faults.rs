@@ -6,7 +6,7 @@ use super::context::Context;
 use super::events::{ActiveFault, ProcessEvent, SimEvent};
 use super::machines::Machines;
 use crate::faults::Fault;
-use crate::network::{Congestion, Network, PauseQueues};
+use crate::network::{Congestion, Network, PauseQueues, PeriodicLoss};
 use quorate::internals::nanos;
 
 /// The times at which a transport tries to reconnect, in milliseconds after its connection ended.
@@ -71,6 +71,29 @@ impl LinkFaultHandler<'_> {
         self.network.limit_size(position, max_bytes);
         self.cx.schedule(duration, SimEvent::EndFault(ActiveFault::SizeLimit(position)));
         format!("{} passes {max_bytes} bytes", self.machines.name(position))
+    }
+
+    /// Makes all links, or about half of them, lose one in three to six envelopes.
+    pub(super) fn lose_periodically(&mut self, duration: Duration) -> Option<String> {
+        let period = 3 + self.cx.rng.below(4);
+        let rate = if self.cx.rng.chance(500_000) { 1_000_000 } else { 500_000 };
+        let mut links = Vec::new();
+        for from in 0..self.machines.len() {
+            for to in 0..self.machines.len() {
+                if from != to && self.cx.rng.chance(rate) {
+                    let position = self.cx.rng.below(period);
+                    let loss = PeriodicLoss { lost: 1, period, position };
+                    self.network.lose_periodically(from, to, Some(loss));
+                    links.push((from, to));
+                }
+            }
+        }
+        if links.is_empty() {
+            return None;
+        }
+        let names = Vec::from_iter(links.iter().map(|(from, to)| self.link_name(*from, *to)));
+        self.cx.schedule(duration, SimEvent::EndFault(ActiveFault::PeriodicLoss { links }));
+        Some(format!("one in {period} envelopes on {}", names.join(", ")))
     }
 
     /// Lowers the bandwidth of a machine's links to between 1 KiB and 512 KiB a second.

@@ -104,6 +104,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/cluster/replication/peers.rs",
             "src/coordination/shards/mod.rs",
             "src/state_machine/queue/record.rs",
+            "src/state_machine/queue/shares/retries.rs",
             "src/api/transact/pacing.rs",
         ],
         "only to identify a record, snapshot, message, shard, job or key; use CRCs as checksums",

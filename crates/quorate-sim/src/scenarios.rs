@@ -26,6 +26,7 @@ mod nested_guards;
 mod opened_sessions;
 mod outages;
 mod recovery;
+mod retries;
 mod roles;
 mod schedules;
 mod shards;

@@ -138,6 +138,9 @@ pub const JOB_CHECK: Factor = ratio(1, 10);
 /// After a job has stayed first for a whole check, no worker of its queue yields for this time. The
 /// lagging worker may be dead, and stays registered until its session expires.
 pub const NO_YIELDING: Factor = ONE.times(30);
+/// A worker leaves a retry to other workers until one job has stayed first for this time. It covers
+/// the two commits that the last attempt of a job needs.
+pub const RETRY_WAIT: Factor = ONE.times(1);
 
 // ---- a client
 

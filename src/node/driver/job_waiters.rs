@@ -5,6 +5,10 @@
 //! the enqueue passes through this member, the claim follows it directly, and both share a commit.
 //! A worker that is far ahead of others *yields* to them (`state_machine/queue/shares.rs`).
 //!
+//! A worker that should leave a retry to another one (`state_machine/queue/shares/retries.rs`) is
+//! *held back* instead of woken, until the first ready jobs change. The member also lowers the
+//! number of jobs in the claims that such a worker sends itself, so a client needs no code for it.
+//!
 //! A woken consumer may never claim the job, for example because its process is paused. So if a
 //! queue has ready jobs at consecutive checks, each check wakes twice as many consumers as the one
 //! before. It wakes none while this member has a claim of that queue in flight, because more claims
@@ -15,7 +19,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::base::ids::LeaseId;
+use crate::base::ids::{Index, LeaseId};
 use crate::base::time::{Instant, timeouts};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
@@ -23,7 +27,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{RequestId, Response, ResponseSender};
 use crate::state_machine::queue::{ClaimCommand, MAX_BATCH_JOBS};
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, Command, CommandResponse, StateMachine, decode_unstamped,
+    COMMAND_HEADER_BYTES, Command, CommandResponse, StateMachine, decode_request, decode_unstamped,
 };
 
 /// The maximum total size of all waiters. The last waiter that is accepted may take the total above
@@ -36,11 +40,18 @@ const WAITER_BYTES: usize = 256;
 /// The maximum number of workers that yield in one search for a waiter, which bounds its time.
 const MAX_YIELDS: usize = 64;
 
+/// The maximum number of workers of a queue that are held back, which bounds the time to examine
+/// them again. Further workers wait for the next new job or check.
+const MAX_HELD_BACK: usize = 64;
+
 /// The waiting consumers of all queues. See the module documentation.
 #[derive(Default)]
 pub(super) struct JobWaiters {
     queues: BTreeMap<Bytes, WaitedQueue>,
-    /// The size of the waiters in `queues`.
+    held_back: BTreeMap<Bytes, HeldBackWorkers>,
+    /// The applied index at which `held_back` was last examined.
+    examined_at: Index,
+    /// The size of the waiters in `queues` and `held_back`.
     bytes: usize,
     woken: WokenWaiters,
     /// The claims that this member has proposed and not applied yet.
@@ -48,6 +59,7 @@ pub(super) struct JobWaiters {
     /// For each queue, the number of ready jobs that the current iteration enqueues.
     enqueued: BTreeMap<Bytes, usize>,
     check_interval: Duration,
+    retry_wait: Duration,
     next_check: Instant,
 }
 
@@ -60,6 +72,16 @@ struct WaitedQueue {
     first_ready: Option<Vec<u8>>,
     /// The number of checks until the workers yield again.
     checks_without_yielding: u32,
+}
+
+/// The workers that leave a ready retry of one queue to other workers.
+#[derive(Default)]
+struct HeldBackWorkers {
+    waiters: Vec<JobWaiter>,
+    /// The id of the first ready job, or `None` before the first examination.
+    first_ready: Option<Vec<u8>>,
+    /// Since when that job has been first.
+    since: Instant,
 }
 
 pub(super) enum JobWaiter {
@@ -96,7 +118,11 @@ struct WokenWaiters {
 
 impl JobWaiters {
     pub(super) fn new(election_timeout: Duration) -> Self {
-        Self { check_interval: timeouts::JOB_CHECK.of(election_timeout), ..Self::default() }
+        Self {
+            check_interval: timeouts::JOB_CHECK.of(election_timeout),
+            retry_wait: timeouts::RETRY_WAIT.of(election_timeout),
+            ..Self::default()
+        }
     }
 
     pub(super) fn add(&mut self, queue: &[u8], waiter: JobWaiter) {
@@ -116,15 +142,43 @@ impl JobWaiters {
         ready > self.queues.get(name).unwrap_or(&new).yielded_jobs(name, waiter, machine)
     }
 
-    pub(super) fn wake(&mut self, waiter: JobWaiter) {
-        self.woken.push(waiter);
+    /// Wakes a waiter, or holds it back. Returns the number of jobs that it will claim at most.
+    pub(super) fn wake(&mut self, name: &[u8], waiter: JobWaiter, machine: &StateMachine) -> usize {
+        let limit = machine.claim_limit(name, waiter.lease(), waiter.max_jobs());
+        if limit > 0 || waiter.is_spent(machine) {
+            self.woken.push(waiter);
+            return limit;
+        }
+        let held = self.held_back.entry(Bytes::copy_from_slice(name)).or_default();
+        if held.waiters.len() < MAX_HELD_BACK && self.bytes < MAX_BYTES {
+            self.bytes += waiter.bytes(name);
+            held.waiters.push(waiter);
+        } else if self.bytes < MAX_BYTES {
+            self.add(name, waiter);
+        } else {
+            self.woken.push(waiter);
+        }
+        0
     }
 
-    /// Notes a write that the core receives now.
-    pub(super) fn on_write(&mut self, id: RequestId, payload: &[u8], machine: &StateMachine) {
+    /// Notes a write that the core receives now. Keeps a claim from the retries of other workers.
+    pub(super) fn on_write(
+        &mut self,
+        id: RequestId,
+        payload: &mut BytesMut,
+        machine: &StateMachine,
+    ) {
         if Command::encoded_claim_source(payload).is_some()
-            && let Some(Command::Claim(claim)) = decode_unstamped(payload)
+            && let Ok((Command::Claim(mut claim), restriction)) =
+                decode_request(Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]))
         {
+            // A standing claim for no job would be malformed.
+            let least = usize::from(claim.is_standing);
+            let limit = machine.claim_limit(&claim.queue, claim.lease, claim.max_jobs).max(least);
+            if limit < claim.max_jobs {
+                claim.max_jobs = limit;
+                *payload = Command::Claim(claim.clone()).encode_with(&restriction);
+            }
             self.claims_in_flight.insert(id, ClaimCommand { acks: Vec::new(), ..claim });
         }
         let Some(queue) = Command::encoded_enqueue_target(payload) else { return };
@@ -139,7 +193,7 @@ impl JobWaiters {
         }
     }
 
-    /// Notes the response to a request, and slows down a worker that is far ahead in a backlog.
+    /// Notes the response to a request, and reports fewer ready jobs to a worker that should wait.
     pub(super) fn on_response(
         &mut self,
         id: RequestId,
@@ -147,9 +201,11 @@ impl JobWaiters {
         machine: &StateMachine,
     ) {
         let Some(claim) = self.claims_in_flight.remove(&id) else { return };
-        if let Response::Applied(CommandResponse::Claimed(claimed)) = response
-            && machine.leads_large_worker(&claim.queue, claim.lease)
-        {
+        let Response::Applied(CommandResponse::Claimed(claimed)) = response else { return };
+        if machine.claim_limit(&claim.queue, claim.lease, claimed.ready.min(1)) == 0 {
+            // The worker then waits here, instead of sending one empty claim after another.
+            claimed.ready = 0;
+        } else if machine.leads_large_worker(&claim.queue, claim.lease) {
             // The worker then has one batch in flight instead of several.
             claimed.ready = claimed.ready.min(MAX_BATCH_JOBS);
         }
@@ -167,6 +223,26 @@ impl JobWaiters {
         !self.woken.claims.is_empty()
     }
 
+    /// Returns the queues whose held-back workers have waited too long for the other workers.
+    pub(super) fn find_stuck_retries(
+        &mut self,
+        now: Instant,
+        machine: &StateMachine,
+    ) -> Vec<Bytes> {
+        let mut stuck = Vec::new();
+        for (name, held) in &mut self.held_back {
+            let first = machine.jobs().first_claimable(name);
+            if first != held.first_ready.as_deref() {
+                held.first_ready = first.map(Vec::from);
+                held.since = now;
+            } else if first.is_some() && now.since(held.since) >= self.retry_wait {
+                held.since = now;
+                stuck.push(name.clone());
+            }
+        }
+        stuck
+    }
+
     /// Wakes waiters for the jobs in `arrivals`, and returns the consumers that should claim now.
     pub(super) fn end_iteration(
         &mut self,
@@ -174,6 +250,9 @@ impl JobWaiters {
         arrivals: BTreeMap<Bytes, usize>,
         machine: &StateMachine,
     ) -> Vec<ResponseSender> {
+        if now >= self.next_check || machine.applied().0 != self.examined_at {
+            self.examine_held_back(machine);
+        }
         for (name, jobs) in arrivals {
             self.wake_for(&name, NewJobs::Ready(jobs), machine);
         }
@@ -184,9 +263,29 @@ impl JobWaiters {
         std::mem::take(&mut self.woken.consumers)
     }
 
+    /// Wakes the held-back workers that may claim now. Those without a ready job wait as usual.
+    fn examine_held_back(&mut self, machine: &StateMachine) {
+        self.examined_at = machine.applied().0;
+        for (name, held) in std::mem::take(&mut self.held_back) {
+            let mut jobs = machine.jobs().claimable_count(&name);
+            for waiter in held.waiters {
+                self.bytes -= waiter.bytes(&name);
+                if jobs == 0 || waiter.is_closed() {
+                    self.add(&name, waiter);
+                } else {
+                    jobs -= self.wake(&name, waiter, machine).min(jobs);
+                }
+            }
+            if let Some(still_held) = self.held_back.get_mut(&name) {
+                still_held.first_ready = held.first_ready;
+                still_held.since = held.since;
+            }
+        }
+    }
+
     /// Wakes the first waiters of a queue until they can take the `new` jobs.
     fn wake_for(&mut self, name: &[u8], new: NewJobs, machine: &StateMachine) {
-        let Some(queue) = self.queues.get_mut(name) else { return };
+        let Some(queue) = self.queues.get(name) else { return };
         let ready = machine.jobs().claimable_count(name);
         let (mut jobs, all_jobs) = match new {
             NewJobs::Proposed(jobs) => (jobs, ready + jobs),
@@ -195,6 +294,7 @@ impl JobWaiters {
         let mut yields_left = queue.waiters.len().min(MAX_YIELDS);
         while jobs > 0
             && yields_left > 0
+            && let Some(queue) = self.queues.get_mut(name)
             && let Some(first) = queue.waiters.front()
         {
             if all_jobs <= queue.yielded_jobs(name, first, machine) {
@@ -209,8 +309,9 @@ impl JobWaiters {
             let waiter = queue.waiters.pop_front().expect("the queue has a waiter");
             self.bytes -= waiter.bytes(name);
             if !waiter.is_closed() {
-                jobs = jobs.saturating_sub(waiter.max_jobs());
-                self.woken.push(waiter);
+                let taken = self.wake(name, waiter, machine);
+                jobs = jobs.saturating_sub(taken);
+                yields_left -= usize::from(taken == 0);
             }
         }
     }
@@ -220,6 +321,10 @@ impl JobWaiters {
         let claimed: BTreeSet<_> =
             self.claims_in_flight.values().map(|claim| &claim.queue).collect();
         self.bytes = 0;
+        for (name, held) in &self.held_back {
+            self.bytes += held.waiters.iter().map(|waiter| waiter.bytes(name)).sum::<usize>();
+        }
+        let mut due = Vec::new();
         self.queues.retain(|name, queue| {
             let mut to_wake =
                 queue.observe(machine.jobs().first_claimable(name), claimed.contains(name));
@@ -233,7 +338,7 @@ impl JobWaiters {
                     self.woken.consumers.push(waiter.into_response());
                 } else if to_wake > 0 {
                     to_wake -= 1;
-                    self.woken.push(waiter);
+                    due.push((name.clone(), waiter));
                 } else {
                     self.bytes += waiter.bytes(name);
                     queue.waiters.push_back(waiter);
@@ -244,6 +349,9 @@ impl JobWaiters {
             }
             !queue.waiters.is_empty() || queue.checks_without_yielding > 0
         });
+        for (name, waiter) in due {
+            self.wake(&name, waiter, machine);
+        }
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = ResponseSender> + use<> {
@@ -252,7 +360,8 @@ impl JobWaiters {
         let waiting =
             std::mem::take(&mut self.queues).into_values().flat_map(|queue| queue.waiters);
         let woken = claims.into_iter().map(|claim| claim.response).chain(consumers);
-        waiting.map(JobWaiter::into_response).chain(woken)
+        let held = std::mem::take(&mut self.held_back).into_values().flat_map(|held| held.waiters);
+        waiting.chain(held).map(JobWaiter::into_response).chain(woken)
     }
 
     /// Fails if no further consumer can wait.
@@ -274,7 +383,8 @@ impl JobWaiters {
 impl WaitedQueue {
     /// Returns up to how many jobs `waiter` leaves to other workers.
     fn yielded_jobs(&self, name: &[u8], waiter: &JobWaiter, machine: &StateMachine) -> usize {
-        if self.checks_without_yielding > 0 {
+        // A lagging worker may be held back from a retry, and both would wait for each other.
+        if self.checks_without_yielding > 0 || machine.has_ready_retry(name) {
             return 0;
         }
         machine.slots_of_lagging_workers(name, waiter.lease())

@@ -100,7 +100,7 @@ impl Waiters {
         let Request::Lookup(lookup) = request else { unreachable!("not a lookup: {request:?}") };
         let mut wait_for_job = |queue: &[u8], waiter: JobWaiter| {
             if self.jobs.has_job_for(queue, &waiter, machine) {
-                self.jobs.wake(waiter);
+                self.jobs.wake(queue, waiter, machine);
             } else if let Err(error) = self.jobs.check_room() {
                 responses.end_wait(waiter.into_response(), Response::Failed(error));
             } else {
@@ -167,6 +167,9 @@ impl Waiters {
         }
         for waiter in self.claims.end_iteration(core.jobs_mut().take_claim_ends()) {
             responses.end_wait(waiter, Response::Done);
+        }
+        for queue in self.jobs.find_stuck_retries(now, core.machine()) {
+            core.jobs_mut().mark_workers_absent(&queue);
         }
         let arrivals = core.jobs_mut().take_arrivals();
         for waiter in self.jobs.end_iteration(now, arrivals, core.machine()) {

@@ -133,6 +133,10 @@ impl StateMachine {
             self.examined += LOOKUP_COST;
         }
 
+        if acks.contains(&true) {
+            self.jobs.shares.note_ack(queue, lease, self.state.leases.clock().now);
+        }
+
         let max_jobs = command.max_jobs.min(max_claimed_jobs(max_changes));
         let mut jobs = Vec::with_capacity(max_jobs.min(self.jobs.claimable_count(queue)));
         let mut bytes = 0;

@@ -130,11 +130,7 @@ impl JobIndex {
             JobPart::Worker => {
                 entry(&mut self.queues, job.queue).counts.workers += 1;
                 self.totals.workers += 1;
-                self.shares.add(
-                    job.queue,
-                    kv.lease_or_zero(),
-                    WorkerRecord::of(kv).concurrency.into(),
-                );
+                self.shares.add(job.queue, kv.lease_or_zero(), WorkerRecord::of(kv));
             }
             JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
@@ -261,6 +257,11 @@ impl JobIndex {
         std::mem::take(&mut self.arrivals)
     }
 
+    /// Lets no retry of `queue` wait for a worker, until that worker claims or acknowledges again.
+    pub fn mark_workers_absent(&mut self, queue: &[u8]) {
+        self.shares.mark_absent(queue);
+    }
+
     /// Notes that a key was deleted at `revision`. A key with a lease counts as a claim, because
     /// any other one is deleted here only when its lease ends.
     pub(super) fn note_deletion(&mut self, before: &KeyValue, revision: Revision) {
@@ -297,6 +298,11 @@ impl JobIndex {
     /// Returns the id of the job that the next claim receives.
     pub fn first_claimable(&self, queue: &[u8]) -> Option<&[u8]> {
         self.claimable(queue)?.first().map(|(_, id)| &**id)
+    }
+
+    /// Returns the ids of the jobs that claims receive, in order.
+    pub(super) fn claimable_ids(&self, queue: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.claimable(queue).into_iter().flatten().map(|(_, id)| &**id)
     }
 
     fn claimable(&self, queue: &[u8]) -> Option<&ReadyJobs> {

@@ -8,12 +8,15 @@
 //! A worker's lag grows only while it has a free slot. Otherwise a slow worker would receive all
 //! jobs after a burst, until it had as many as the fast ones.
 
+mod retries;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::MAX_BATCH_JOBS;
-use crate::base::ids::LeaseId;
+use self::retries::{FailedJobs, WorkerHealth};
+use super::{MAX_BATCH_JOBS, WorkerRecord};
+use crate::base::ids::{LeaseId, NodeId};
 use crate::state_machine::StateMachine;
 use crate::state_machine::lease::LeaseTable;
 
@@ -36,20 +39,30 @@ struct QueueShares {
     by_claimed: BTreeSet<(u64, LeaseId)>,
     /// The highest count so far. A new worker starts with it.
     most_claimed: u64,
+    failed_jobs: FailedJobs,
 }
 
 #[derive(Debug)]
 struct WorkerShare {
+    /// See [`WorkerRecord::member`].
+    member: NodeId,
     slots: usize,
     claimed: u64,
+    health: WorkerHealth,
 }
 
 impl WorkerShares {
-    pub(super) fn add(&mut self, queue: &[u8], lease: LeaseId, slots: usize) {
+    pub(super) fn add(&mut self, queue: &[u8], lease: LeaseId, record: WorkerRecord) {
         // Only a converted backup can have two registrations with one lease.
         self.remove(queue, lease);
         let shares = self.0.entry(Bytes::copy_from_slice(queue)).or_default();
-        shares.workers.insert(lease, WorkerShare { slots, claimed: shares.most_claimed });
+        let worker = WorkerShare {
+            member: record.member,
+            slots: record.concurrency.into(),
+            claimed: shares.most_claimed,
+            health: WorkerHealth::default(),
+        };
+        shares.workers.insert(lease, worker);
         shares.by_claimed.insert((shares.most_claimed, lease));
     }
 
@@ -71,6 +84,7 @@ impl WorkerShares {
     ) {
         let Some(shares) = self.0.get_mut(queue) else { return };
         let Some(worker) = shares.workers.get_mut(&lease) else { return };
+        worker.health.on_claim();
         shares.by_claimed.remove(&(worker.claimed, lease));
         let least = shares.most_claimed.saturating_sub(MAX_LAG);
         let claimed = worker.claimed.max(least) + jobs as u64;

@@ -140,6 +140,15 @@ impl<'s, 'a> JobStep<'s, 'a> {
                 self.delete(&job.buffered(JobPart::Result));
                 continue;
             };
+            if state == JobState::Claimed
+                && let Some(claim) = self.step.view().get(&key)
+            {
+                self.index.shares.note_failure(
+                    job,
+                    claim.lease_or_zero(),
+                    JobRecord::of(&claim).since,
+                );
+            }
             let record = self.take(job, state).expect("the index has only live records");
             match state {
                 JobState::Delayed => self.wait(job, record),
@@ -228,6 +237,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let old = JobKey { id: &replaced.id, ..job };
         let mut record = self.get(old, replaced.state).expect("the index has only live records");
         record.coalesce(new);
+        self.index.shares.move_failures(old, job.id);
         if replaced.state == JobState::Delayed && record.until == 0 {
             self.wait(job, record);
         } else {
@@ -289,8 +299,15 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
         let record = self.take(job, JobState::Claimed).expect("the caller has found the claim");
         match change {
-            JobChange::Ack { result, .. } => self.ack(job, record, result),
+            JobChange::Ack { result, .. } => {
+                self.index.shares.note_ack(job.queue, claim.lease_or_zero(), self.now);
+                self.ack(job, record, result);
+            }
             JobChange::Fail { reason, is_permanent, .. } => {
+                // A rejection blames the job, and not the worker.
+                if !is_permanent {
+                    self.index.shares.note_failure(job, claim.lease_or_zero(), record.since);
+                }
                 self.fail(job, record, reason, *is_permanent);
             }
             JobChange::Release { delay, .. } => self.release(job, record, *delay),
@@ -336,6 +353,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             self.index.attempts.record(self.now, job, &record, result);
             record.until = self.end_of(policy.dead_letter_ttl.into());
             self.put_outcome(job, &record, Some(JobEnding::Dead), reason);
+            self.index.shares.forget_failures(job);
             self.put_dead_letter(job, record);
         } else {
             self.index.attempts.record(self.now, job, &record, AttemptResult::Failed);
@@ -354,6 +372,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let newer = self.take(JobKey { id: &next.id, ..job }, next.state);
         record.coalesce(&newer.expect("the index has only live records"));
         self.delete(&job.buffered(JobPart::Value));
+        self.index.shares.move_failures(job, &next.id);
         Some(next.id)
     }
 
@@ -532,6 +551,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         self.delete(&job.buffered(JobPart::Value));
         if record.attempts > 0 {
             self.delete(&record.error_key(job));
+            self.index.shares.forget_failures(job);
         }
     }
 

@@ -1,0 +1,256 @@
+//! Which workers should get the retry of a job.
+//!
+//! A broken worker fails fast, so it is idle again first, and would get most of its own retries.
+//! Each member therefore remembers which workers have failed a job, and keeps the claims of its own
+//! workers from a retry that another worker should get (`node/driver/job_waiters.rs`). This is only
+//! a hint: a claim that is in flight takes the first ready jobs, whatever they are by then.
+//!
+//! A worker leaves a retry to a worker with a better [`RetryRank`] in two cases:
+//! - That worker has a free slot, and the queue has no backlog. In a backlog, retries that
+//!   alternate between the workers would cut every batch short.
+//! - The worker itself is *failing*, and the other one is not. Holding back such a worker costs no
+//!   throughput, so it also waits for a busy worker, and in a backlog.
+
+use std::collections::BTreeMap;
+
+use twox_hash::XxHash3_64;
+
+use super::{QueueShares, WorkerShare, WorkerShares, free_slots};
+use crate::base::ids::{LeaseId, NodeId};
+use crate::state_machine::StateMachine;
+use crate::state_machine::lease::LeaseTable;
+use crate::state_machine::queue::{JobKey, MAX_BATCH_JOBS};
+
+/// The number of jobs of a queue whose failures a member remembers.
+const MAX_FAILED_JOBS: usize = 16_384;
+
+/// The number of failures that a member remembers of one job.
+const KEPT_FAILURES: usize = 4;
+
+/// The number of other workers that one decision considers.
+const MAX_CANDIDATES: usize = 64;
+
+/// A queue with more ready jobs than this has a backlog.
+const MAX_READY_JOBS: usize = 64;
+
+/// A worker is failing after this many failures without a success.
+const FAILING_STREAK: u8 = 3;
+
+/// The workers that have failed the unfinished jobs of a queue, by a hash of the job's id.
+#[derive(Debug, Default)]
+pub(super) struct FailedJobs(BTreeMap<u64, FailedBy>);
+
+/// The leases of the workers of the last failures, oldest first.
+type FailedBy = [Option<LeaseId>; KEPT_FAILURES];
+
+/// What the last attempts of a worker say about it.
+#[derive(Debug, Default)]
+pub(super) struct WorkerHealth {
+    /// The time of the lease clock at the last ack.
+    acked_at: u64,
+    /// The number of failed attempts that have begun since the last ack.
+    streak: u8,
+    /// Whether a retry has waited for this worker in vain since its last claim or ack.
+    is_absent: bool,
+}
+
+/// How recently a worker was involved in a failure of a job. The lowest rank is preferred.
+///
+/// Each field is a position in [`FailedBy`], or `None` without such a failure. The process comes
+/// first, because its workers share their mounts and their connections.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct RetryRank {
+    process: Option<usize>,
+    worker: Option<usize>,
+}
+
+/// Identifies the process of a worker. Clients with one name and one address count as one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WorkerProcess<'a> {
+    Member(NodeId),
+    Client { name: &'a [u8], address: &'a [u8] },
+}
+
+/// A registered worker.
+struct Candidate<'a> {
+    lease: LeaseId,
+    process: WorkerProcess<'a>,
+    share: &'a WorkerShare,
+}
+
+fn hash(id: &[u8]) -> u64 {
+    XxHash3_64::oneshot(id)
+}
+
+impl WorkerShares {
+    /// Notes that an attempt has failed, which the worker with `lease` began at `claimed_at`.
+    pub(in crate::state_machine::queue) fn note_failure(
+        &mut self,
+        job: JobKey<'_>,
+        lease: LeaseId,
+        claimed_at: u64,
+    ) {
+        let Some(shares) = self.0.get_mut(job.queue) else { return };
+        let Some(WorkerShare { health, .. }) = shares.workers.get_mut(&lease) else { return };
+        // The failures of a batch can follow its acks, and must not look like a streak.
+        if claimed_at >= health.acked_at {
+            health.streak = health.streak.saturating_add(1);
+        }
+        let failed = &mut shares.failed_jobs.0;
+        let mut failed_by = failed.remove(&hash(job.id)).unwrap_or_default();
+        failed_by.rotate_left(1);
+        failed_by[KEPT_FAILURES - 1] = Some(lease);
+        if failed.len() >= MAX_FAILED_JOBS {
+            failed.pop_first();
+        }
+        failed.insert(hash(job.id), failed_by);
+    }
+
+    pub(in crate::state_machine::queue) fn note_ack(
+        &mut self,
+        queue: &[u8],
+        lease: LeaseId,
+        now: u64,
+    ) {
+        if let Some(worker) = self.0.get_mut(queue).and_then(|all| all.workers.get_mut(&lease)) {
+            worker.health = WorkerHealth { acked_at: now, ..WorkerHealth::default() };
+        }
+    }
+
+    /// Forgets the failures of a job that will not run again.
+    pub(in crate::state_machine::queue) fn forget_failures(&mut self, job: JobKey<'_>) {
+        if let Some(shares) = self.0.get_mut(job.queue) {
+            shares.failed_jobs.0.remove(&hash(job.id));
+        }
+    }
+
+    /// Passes the failures of a coalescing job to the job that replaces it.
+    pub(in crate::state_machine::queue) fn move_failures(&mut self, job: JobKey<'_>, to: &[u8]) {
+        if let Some(shares) = self.0.get_mut(job.queue)
+            && let Some(failed_by) = shares.failed_jobs.0.remove(&hash(job.id))
+        {
+            shares.failed_jobs.0.insert(hash(to), failed_by);
+        }
+    }
+
+    /// Lets no retry of `queue` wait for a worker, until that worker claims or acknowledges again.
+    pub(in crate::state_machine::queue) fn mark_absent(&mut self, queue: &[u8]) {
+        for worker in self.0.get_mut(queue).into_iter().flat_map(|all| all.workers.values_mut()) {
+            worker.health.is_absent = true;
+        }
+    }
+
+    fn with_failed_jobs(&self, queue: &[u8]) -> Option<&QueueShares> {
+        self.0.get(queue).filter(|shares| !shares.failed_jobs.0.is_empty())
+    }
+}
+
+impl WorkerHealth {
+    pub(super) fn on_claim(&mut self) {
+        self.is_absent = false;
+    }
+
+    fn is_failing(&self) -> bool {
+        self.streak >= FAILING_STREAK
+    }
+}
+
+impl StateMachine {
+    /// Returns how many jobs the worker with `lease` should claim now, of up to `max_jobs`.
+    ///
+    /// The result is less than `max_jobs` only if the worker should leave a retry to another one.
+    pub fn claim_limit(&self, queue: &[u8], lease: LeaseId, max_jobs: usize) -> usize {
+        let Some(shares) = self.jobs.shares.with_failed_jobs(queue) else { return max_jobs };
+        let leases = self.leases();
+        let Some(own) = shares.candidate(lease, leases) else { return max_jobs };
+        let is_failing = own.share.health.is_failing();
+        let has_backlog = self.jobs.claimable_count(queue) > MAX_READY_JOBS;
+        if max_jobs == 0 || (!is_failing && (has_backlog || !self.has_ready_retry(queue))) {
+            return max_jobs;
+        }
+        // Returns the position of the first of `count` ready jobs that prefers one of `others`.
+        let find_retry = |count: usize, others: &[Candidate<'_>]| {
+            self.jobs.claimable_ids(queue).take(count).position(|id| {
+                let Some(failed_by) = shares.failed_jobs.0.get(&hash(id)) else { return false };
+                let failed_by = failed_by.map(|lease| shares.candidate(lease?, leases));
+                let own_rank = own.rank(&failed_by);
+                others.iter().any(|other| other.rank(&failed_by) < own_rank)
+            })
+        };
+
+        let others = shares.by_claimed.iter().map(|(_, other)| *other);
+        let others = others.filter(|other| *other != lease).take(MAX_CANDIDATES);
+        let (failing, mut preferred): (Vec<_>, Vec<_>) = others
+            .filter_map(|other| shares.candidate(other, leases))
+            .filter(|other| !other.share.health.is_absent)
+            .partition(|other| other.share.health.is_failing());
+        if is_failing {
+            // Claims of the others can commit first, and so move later jobs to the front.
+            let overtaken: usize = preferred.iter().map(|other| other.share.slots).sum();
+            if find_retry(max_jobs + overtaken.min(MAX_BATCH_JOBS), &preferred).is_some() {
+                return 0;
+            }
+            preferred = failing;
+        }
+        preferred.retain(|other| free_slots(leases, other.lease, other.share.slots) > 0);
+        find_retry(if has_backlog { 0 } else { max_jobs }, &preferred).unwrap_or(max_jobs)
+    }
+
+    /// Returns whether one of the first ready jobs of `queue` is known as a retry.
+    pub fn has_ready_retry(&self, queue: &[u8]) -> bool {
+        self.jobs.shares.with_failed_jobs(queue).is_some_and(|shares| {
+            let mut first = self.jobs.claimable_ids(queue).take(MAX_READY_JOBS);
+            first.any(|id| shares.failed_jobs.0.contains_key(&hash(id)))
+        })
+    }
+}
+
+impl QueueShares {
+    fn candidate<'a>(&'a self, lease: LeaseId, leases: &'a LeaseTable) -> Option<Candidate<'a>> {
+        let share = self.workers.get(&lease)?;
+        let stored = leases.get(lease)?;
+        let process = if stored.owner.is_empty() {
+            WorkerProcess::Member(share.member)
+        } else {
+            WorkerProcess::Client { name: &stored.owner, address: &stored.address }
+        };
+        Some(Candidate { lease, process, share })
+    }
+}
+
+impl Candidate<'_> {
+    fn rank(&self, failed_by: &[Option<Self>]) -> RetryRank {
+        let mut rank = RetryRank::default();
+        for (position, failed) in failed_by.iter().enumerate() {
+            let Some(failed) = failed else { continue };
+            if failed.process == self.process {
+                rank.process = Some(position);
+            }
+            if failed.lease == self.lease {
+                rank.worker = Some(position);
+            }
+        }
+        rank
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state_machine::queue::WorkerRecord;
+
+    /// JOB-35
+    #[test]
+    fn the_failures_of_a_queue_are_bounded_and_end_with_its_last_worker() {
+        let queue = b"q";
+        let lease = LeaseId::new(1);
+        let mut shares = WorkerShares::default();
+        shares.add(queue, lease, WorkerRecord::default());
+        for number in 0..MAX_FAILED_JOBS + 10 {
+            shares.note_failure(JobKey { queue, id: &number.to_le_bytes() }, lease, 0);
+        }
+        assert_eq!(shares.with_failed_jobs(queue).unwrap().failed_jobs.0.len(), MAX_FAILED_JOBS);
+        shares.remove(queue, lease);
+        assert!(shares.0.is_empty());
+    }
+}

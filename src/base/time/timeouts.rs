@@ -129,6 +129,8 @@ pub const LEASE_TICK: Factor = ONE.times(10);
 pub const MAX_LEASE_ADVANCE: Factor = ONE.times(20);
 /// This time without evidence of a working quorum is an outage.
 pub const OUTAGE: Factor = ratio(5, 2);
+/// [`OUTAGE`] grows up to this time while commits are slow, and a quorum stays in contact.
+pub const SLOW_OUTAGE: Factor = ONE.times(10);
 /// An election belongs to the outage before it, unless a quorum has worked this long in between.
 pub const STABLE_QUORUM: Factor = ratio(1, 2);
 /// The holder of a registration, a job or a key has this time to return after an outage.

@@ -69,6 +69,8 @@ struct LeaderClock {
     /// The time up to which this leader has decided how much of an outage counts.
     decided_until: Instant,
     graced_expiry: Option<GracedExpiry>,
+    /// Whether a lease had a grace at that decision, and no tick was proposed since.
+    owes_tick: bool,
 }
 
 /// The result of a scan of the leases, which a leader would otherwise repeat in an outage.
@@ -123,6 +125,7 @@ impl LeaseTicker {
             in_flight: 0,
             decided_until: self.applied_at,
             graced_expiry: None,
+            owes_tick: false,
         });
     }
 
@@ -149,6 +152,7 @@ impl LeaseTicker {
         let known = leader_clock.graced_expiry.filter(|known| known.applied == applied);
         let first = known.map_or_else(first_graced_expiry, |known| known.first);
         leader_clock.graced_expiry = Some(GracedExpiry { applied, first });
+        leader_clock.owes_tick = first.is_some();
         let Some(until) = first else { return };
         let remaining = Duration::from_millis(until.saturating_sub(leader_clock.clock));
         let countable = remaining.saturating_sub(timeouts::OUTAGE_GRACE.of(self.election));
@@ -178,11 +182,7 @@ impl LeaseTicker {
         let leader_clock = self
             .leader_clock
             .filter(|leader_clock| leader_clock.in_flight == 0 && demand.is_running)?;
-        // An outage needs its own tick only if a lease has a grace. Only one tick is in flight,
-        // so a needless one would delay the tick that ends the leases.
-        let has_grace = leader_clock.graced_expiry.is_some_and(|expiry| expiry.first.is_some());
-        let announces_grace = has_grace && self.outages.awaits_tick();
-        let at = if demand.clock.is_current(leader_clock.term) && !announces_grace {
+        let at = if demand.clock.is_current(leader_clock.term) && !leader_clock.owes_tick {
             let periodic = leader_clock.at.after(timeouts::LEASE_TICK.of(self.election));
             demand.next_due.map_or(periodic, |due| {
                 let remaining = Duration::from_millis(due.saturating_sub(leader_clock.clock));
@@ -213,6 +213,7 @@ impl LeaseTicker {
         leader_clock.clock =
             leader_clock.clock.checked_add(advance).expect("the state machine limits the clock");
         leader_clock.in_flight += 1;
+        leader_clock.owes_tick = false;
     }
 
     /// Records that the log rejected a batch. Periodic ticks continue at `retry_at`.

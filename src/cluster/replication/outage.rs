@@ -5,6 +5,10 @@
 //! each member collects evidence of a working quorum, and an outage is a gap of
 //! [`timeouts::OUTAGE`] in that evidence. Followers do so too, because each can be the next leader.
 //!
+//! A slow cluster is no outage: its holders can renew, and a grace for each commit would stop the
+//! lease clock. So while a quorum stays in contact, a gap must also be much longer than the last
+//! commit. The first slow commit cannot be told from a stall, and counts as an outage.
+//!
 //! A member that was cut off or frozen cannot tell that from an outage. The mistake can only extend
 //! leases, and has no effect once the member has applied another tick.
 
@@ -20,8 +24,12 @@ pub struct OutageDetector {
     election: Duration,
     /// The latest time at which a quorum is known to have worked.
     confirmed_at: Instant,
+    /// The latest time at which a quorum is known to have been in contact, even if entries waited.
+    /// It is never before `confirmed_at`.
+    contact_at: Instant,
     /// The applied index at the last observation.
     applied: Index,
+    commits: CommitTimer,
     latest: Outage,
     /// Whether no tick was applied since `latest` ended. A further outage then extends `latest`,
     /// because the next tick covers both.
@@ -40,7 +48,15 @@ impl OutageDetector {
     /// Creates the detector of a member that starts, and must assume that all members were down.
     pub fn new(now: Instant, election: Duration) -> Self {
         let latest = Outage { since: now, until: now };
-        Self { election, confirmed_at: now, applied: Index::default(), latest, awaits_tick: false }
+        Self {
+            election,
+            confirmed_at: now,
+            contact_at: now,
+            applied: Index::default(),
+            commits: CommitTimer::default(),
+            latest,
+            awaits_tick: false,
+        }
     }
 
     /// Looks for evidence of a quorum: an applied entry, or contact while no entry waits.
@@ -60,27 +76,47 @@ impl OutageDetector {
 
         let applied = machine.applied().0;
         let refuses_entries = disk.is_overdue() || (disk.is_rejecting() && !cx.is_leader());
+        let contact_age = cx.quorum_contact_age(machine.conf());
         if applied != self.applied {
             self.applied = applied;
             self.confirm(cx.now, Duration::ZERO);
-        } else if applied >= last_index
-            && !refuses_entries
-            && let Some(age) = cx.quorum_contact_age(machine.conf())
-        {
-            self.confirm(cx.now, age);
+        } else if let Some(age) = contact_age {
+            if applied >= last_index && !refuses_entries {
+                self.confirm(cx.now, age);
+            } else {
+                self.note_contact(cx.now, age);
+            }
+        } else {
+            self.check(cx.now);
         }
+        self.commits.observe(cx.now, applied, last_index);
     }
 
     /// Records that a quorum has worked `age` ago.
     pub fn confirm(&mut self, now: Instant, age: Duration) {
-        self.check(now);
+        self.note_contact(now, age);
         let gained = now.since(self.confirmed_at).saturating_sub(age);
         self.confirmed_at = self.confirmed_at.after(gained);
     }
 
+    /// Records that a quorum was in contact `age` ago.
+    fn note_contact(&mut self, now: Instant, age: Duration) {
+        self.check(now);
+        let gained = now.since(self.contact_at).saturating_sub(age);
+        self.contact_at = self.contact_at.after(gained);
+    }
+
     /// Begins or extends an outage if the last evidence of a quorum is too old.
     pub fn check(&mut self, now: Instant) {
-        if now.since(self.confirmed_at) >= timeouts::OUTAGE.of(self.election) {
+        let gap = now.since(self.confirmed_at);
+        if now.since(self.contact_at) >= timeouts::OUTAGE.of(self.election)
+            || gap >= timeouts::SLOW_OUTAGE.of(self.election)
+        {
+            // A commit that spans such an outage says nothing about the speed of the next one.
+            self.commits.forget();
+        }
+        // A write can wait for the commit before it, so the factor is more than two.
+        if gap >= timeouts::OUTAGE.of(self.election.max(self.commits.last_duration)) {
             self.record(self.confirmed_at, now);
         }
     }
@@ -90,7 +126,7 @@ impl OutageDetector {
     /// A member that starts replays old entries, and one that was frozen receives old messages.
     /// Both look like a quorum for a moment.
     pub fn on_elected(&mut self, now: Instant) {
-        if self.confirmed_at.since(self.latest.until) < timeouts::STABLE_QUORUM.of(self.election) {
+        if !self.has_stable_quorum() {
             self.record(self.latest.since, now);
         }
     }
@@ -106,11 +142,57 @@ impl OutageDetector {
         self.awaits_tick = true;
     }
 
+    /// Returns whether a quorum has worked for a while since the latest outage.
+    pub fn has_stable_quorum(&self) -> bool {
+        self.confirmed_at.since(self.latest.until) >= timeouts::STABLE_QUORUM.of(self.election)
+    }
+
     pub fn latest(&self) -> Outage {
         self.latest
     }
 
     pub fn awaits_tick(&self) -> bool {
         self.awaits_tick
+    }
+}
+
+/// Measures the time from the append of an entry until it is applied, for one entry at a time.
+#[derive(Debug, Default)]
+struct CommitTimer {
+    /// The last index of the log at the last observation.
+    last_index: Index,
+    timed: Option<TimedEntry>,
+    /// The result of the last measurement, or zero if there is none.
+    last_duration: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct TimedEntry {
+    index: Index,
+    appended_at: Instant,
+}
+
+impl CommitTimer {
+    fn observe(&mut self, now: Instant, applied: Index, last_index: Index) {
+        // A new leader can have removed the entry from the log.
+        self.timed = self.timed.filter(|entry| entry.index <= last_index);
+        self.finish(now, applied);
+        if self.timed.is_none() && last_index > self.last_index {
+            self.timed = Some(TimedEntry { index: last_index, appended_at: now });
+        }
+        self.last_index = last_index;
+        // A fast commit lies between two observations.
+        self.finish(now, applied);
+    }
+
+    fn finish(&mut self, now: Instant, applied: Index) {
+        if let Some(entry) = self.timed.take_if(|entry| entry.index <= applied) {
+            self.last_duration = now.since(entry.appended_at);
+        }
+    }
+
+    fn forget(&mut self) {
+        self.timed = None;
+        self.last_duration = Duration::ZERO;
     }
 }

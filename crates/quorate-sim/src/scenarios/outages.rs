@@ -298,3 +298,120 @@ fn the_lock_of_a_dead_holder_is_free_within_its_ttl_after_an_outage() {
         }
     }
 }
+
+fn set_sync_time(cluster: &Cluster, members: &[String], time: Duration) {
+    for name in members {
+        cluster.with_machine(name, |node| node.disk_delay = time).unwrap();
+    }
+}
+
+/// Puts a key again and again, with `pause` between a response and the next put.
+fn keep_writing(cluster: &Cluster, store: Store, pause: Duration) {
+    let clock = cluster.clock();
+    cluster.spawn(async move {
+        loop {
+            // A put that times out still makes the disks sync.
+            let _ = store.put("busy", "").await;
+            clock.sleep(pause).await;
+        }
+    });
+}
+
+/// A cluster whose disks become slow when the holder of a lock dies.
+#[derive(Clone, Copy, Debug)]
+struct SlowDisks {
+    members: usize,
+    sync: Duration,
+    write_pause: Duration,
+}
+
+impl SlowDisks {
+    /// Returns how long the lock stays held, beside a key with `key_ttl`.
+    fn time_until_lock_is_free(self, key_ttl: Option<Duration>) -> Duration {
+        let cluster = Builder::new(Seed::new(7)).members(self.members).build().unwrap();
+        let leader = cluster.wait_for_leader().unwrap();
+        let store = cluster.store(&leader).unwrap();
+        let session = store.session(TTL).wait().unwrap();
+        let _guard = store.lock("l").acquire().session(&session).wait().unwrap();
+        let lease = session.lease();
+        session.orphan();
+        if let Some(ttl) = key_ttl {
+            store.put("k", "").ttl(ttl).wait().unwrap();
+        }
+        // A Raft leader with a slow disk would hand over, unless it is the only member.
+        let mut slow = cluster.names();
+        slow.retain(|name| *name != leader || self.members == 1);
+        set_sync_time(&cluster, &slow, self.sync);
+        keep_writing(&cluster, store, self.write_pause);
+
+        let began = cluster.clock().now();
+        cluster.run_until(TTL * 9, |cluster| cluster.member_with_lease(lease).is_none()).unwrap();
+        cluster.clock().now() - began
+    }
+}
+
+/// LSE-38, LSE-41: Only the first slow commit looks like an outage.
+#[test]
+fn slow_commits_do_not_keep_the_lock_of_a_dead_holder() {
+    let mut late = Vec::new();
+    for members in [1, 3] {
+        for (sync, write_pause) in [(2700, 0), (2700, 500), (4000, 0)] {
+            let sync = Duration::from_millis(sync);
+            let write_pause = Duration::from_millis(write_pause);
+            let disks = SlowDisks { members, sync, write_pause };
+            let alone = disks.time_until_lock_is_free(None);
+            assert!(alone < TTL * 3, "{disks:?}: {alone:?}");
+            for key_ttl in [TTL / 2, TTL] {
+                let beside_key = disks.time_until_lock_is_free(Some(key_ttl));
+                if beside_key > alone + sync * 2 + MARGIN {
+                    late.push(format!("{disks:?}, {key_ttl:?}: {beside_key:?}, not {alone:?}"));
+                }
+            }
+        }
+    }
+    assert!(late.is_empty(), "{late:#?}");
+}
+
+/// LSE-35, LSE-41: The grants make the leader propose ticks during the outage.
+#[test]
+fn an_outage_after_slow_commits_has_its_grace() {
+    for (scenario, plan) in cases(2, &[30]) {
+        let cluster = &scenario.cluster;
+        // A stall looks like one more slow commit at first, so more of it can count.
+        let is_stall = matches!(plan.kind, OutageKind::StalledDisks);
+        let lease = scenario.lease_with_key(SECOND * if is_stall { 25 } else { 16 }, "k", "");
+        let store = scenario.leader_store();
+        set_sync_time(cluster, &scenario.others, Duration::from_millis(2700));
+        for _ in 0..2 {
+            scenario.wait(store.put("slow", "")).unwrap();
+        }
+        set_sync_time(cluster, &scenario.others, Duration::ZERO);
+        let clock = cluster.clock();
+        cluster.spawn(async move {
+            loop {
+                clock.sleep(SECOND).await;
+                // Only the tick before the grant matters.
+                let _ = store.grant(TTL).timeout(SECOND / 4).await;
+            }
+        });
+        scenario.run_outage(plan);
+        scenario.run(GRACE - MARGIN * 2);
+        assert!(cluster.member_with_lease(lease).is_some(), "{plan:?}");
+    }
+}
+
+/// LSE-41: No write of a caller shows between the stalls that the disks are fast again.
+#[test]
+fn a_second_stall_of_an_idle_cluster_is_an_outage_too() {
+    let scenario = Scenario::new();
+    scenario.lease_with_key(TTL, "k", "");
+    for _ in 0..2 {
+        for name in &scenario.others {
+            scenario.cluster.stall_disk(name, SECOND * 8).unwrap();
+        }
+        scenario.start(scenario.leader_store().put("during", ""));
+        scenario.run(SECOND * 9);
+    }
+    let left = scenario.time_until_leases_end();
+    assert!(left.abs_diff(GRACE - SECOND * 2) < MARGIN, "{left:?}");
+}

@@ -16,10 +16,10 @@ use crate::error::{Error, Result};
 use crate::requests::{
     LeavingKey, PendingDeletion, Request, Submission, SubmitMode, must_repeat_cleanup,
 };
-use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{Command, CommandResponse, KeyAge};
 
-/// The deletion of a key that its caller no longer needs: see [`TxnCommand::release`].
+/// The deletion of a key that its caller no longer needs: see [`PendingDeletion::of_key`].
 ///
 /// Its condition on the lease allows a client to delete its own wait queue entry after it has lost
 /// access to that key.
@@ -42,8 +42,8 @@ impl KeyDeletion {
         Self { store: store.unfenced(), key, lease, age }
     }
 
-    fn command(&self) -> Command {
-        Command::Txn(TxnCommand::release(self.key.clone(), self.lease, self.age))
+    fn pending(&self) -> PendingDeletion {
+        PendingDeletion::of_key(self.key.clone(), self.lease, self.age)
     }
 
     /// Deletes the key, and returns whether it still existed.
@@ -57,7 +57,7 @@ impl KeyDeletion {
     ) -> Result<bool> {
         let store = self.store.clone();
         let key = self.key.clone();
-        let payload = encode_command(&store, &self.command());
+        let payload = encode_command(&store, &self.pending().command);
         let tracked = TrackedTxn::new(&store, payload, move |result| {
             if result.is_err() {
                 self.run_in_background();
@@ -71,15 +71,13 @@ impl KeyDeletion {
     ///
     /// The backend waits until no delayed write can create the key any more.
     pub(crate) fn run_later(&self) {
-        let key_exists = !matches!(self.age, KeyAge::CreatedAfter(_));
-        let pending = PendingDeletion::new(self.command(), key_exists);
-        self.store.backend().caller_state().delete_later(pending);
+        self.store.backend().caller_state().delete_later(self.pending());
     }
 
     /// Submits the deletion without waiting. If it fails, the backend retries it.
     pub(crate) fn run_in_background(self) {
-        let leaving = LeavingKey::new(self.store.backend().caller_state(), self.key.clone());
-        self.store.repeat_in_background(PendingDeletion::new(self.command(), true), Some(leaving));
+        // The caller knows that the write which creates the key has ended.
+        self.store.repeat_in_background(PendingDeletion { key_exists: true, ..self.pending() });
     }
 }
 
@@ -126,19 +124,21 @@ impl Store {
     /// If the write fails, the backend repeats it until it is applied. The command must be valid,
     /// because nothing checks it before it reaches the log.
     pub(crate) fn write_in_background(&self, command: Command) {
-        self.repeat_in_background(PendingDeletion::new(command, true), None);
+        self.repeat_in_background(PendingDeletion::new(command, true));
     }
 
     /// Like [`write_in_background`](Self::write_in_background), under the fences and the conditions
     /// of this handle.
     pub(crate) fn write_restricted_in_background(&self, command: Command) {
         let restriction = self.scope().restriction(&command);
-        let pending = PendingDeletion { command, key_exists: true, restriction };
-        self.repeat_in_background(pending, None);
+        let pending = PendingDeletion { restriction, ..PendingDeletion::new(command, true) };
+        self.repeat_in_background(pending);
     }
 
-    /// Repeats a write until it commits. The key counts as `leaving` during the first attempt.
-    fn repeat_in_background(&self, pending: PendingDeletion, leaving: Option<LeavingKey>) {
+    /// Repeats a write until it commits. Its key counts as leaving during the first attempt.
+    fn repeat_in_background(&self, pending: PendingDeletion) {
+        let caller_state = self.backend().caller_state();
+        let leaving = pending.key.clone().map(|key| LeavingKey::new(caller_state, key));
         let request = Request::Write(pending.encode());
         let (submission, receiver) =
             Submission::new(request, self.backend_limits().request_timeout);

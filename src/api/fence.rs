@@ -8,6 +8,8 @@
 //! if its session were no longer renewed: it stays until the deadline that the session has at that
 //! moment, and the backend then releases it. The holder can release it earlier.
 
+mod life_cycle;
+
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -17,18 +19,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::call::{BackgroundTask, Notice, PendingResponse, run_after};
+use self::life_cycle::KeyLife;
+pub(crate) use self::life_cycle::{EndCause, KeyDeparture};
+use crate::api::call::{BackgroundTask, Notice, PendingResponse};
 use crate::api::retry::pause;
 use crate::api::watch::Watcher;
-use crate::api::{ReservedKey, SessionHold, SessionRef, Store, check_guards_allowed};
+use crate::api::{ReservedKey, SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
-use crate::base::sync::atomic::{AtomicBool, Ordering};
-use crate::base::time::Instant;
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::requests::{HoldKind, Lookup, Request, Response};
+use crate::requests::{Lookup, Request, Response};
 use crate::state_machine::queue::JobKey;
 use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 
@@ -83,27 +85,18 @@ pub(crate) struct Fence {
     pub(crate) key: Bytes,
     /// The key (including the prefix of `store`), and the key's create revision and lease.
     pub(super) identity: KeyIdentity,
-    /// Whether the key is known to be gone, or will be deleted. Never becomes false again.
-    is_removed: AtomicBool,
-    state: Mutex<FenceState>,
-    /// On a client, the request that completes when the key is gone. `None` on a node, and if the
-    /// holder watches the key.
-    lookup: Option<Mutex<KeyLookup>>,
-    /// Whether the holder watches the key itself, and reports its loss with `mark_removed`.
-    is_watched_by_holder: bool,
+    life: Mutex<KeyLife>,
+    monitor: KeyMonitor,
 }
 
-#[derive(Default)]
-struct FenceState {
-    /// The tasks to wake when `is_removed` becomes true, or when the response to `lookup` arrives.
-    /// Most claims of jobs end before a task waits for them, and never need the set.
-    removal_wakers: Option<Arc<WakerSet>>,
-    /// Keeps the session open while a caller or a promise relies on the key.
-    hold: Option<SessionHold>,
-    /// The latest deadline that `valid_until` has returned to the holder.
-    promised_until: Instant,
-    /// Whether the release is scheduled, because the work was dropped or the outer fence is lost.
-    is_promise_final: bool,
+/// How this process learns that a key is gone.
+enum KeyMonitor {
+    /// A node reads its own state.
+    LocalState,
+    /// A client asks its member.
+    Lookup(Mutex<KeyLookup>),
+    /// The holder watches the key itself, and calls [`Fence::mark_gone`].
+    Holder,
 }
 
 /// The request with which a client waits until its key is gone.
@@ -111,10 +104,8 @@ enum KeyLookup {
     /// See [`Fence::unmonitored`].
     NotStarted,
     Pending(PendingResponse),
-    /// The member has responded that the key is gone.
-    KeyGone,
-    /// The request has failed. The client can no longer detect a loss, so the key counts as lost.
-    Failed(Error),
+    /// The member has responded that the key is gone, or the request has failed.
+    Ended(EndCause),
 }
 
 impl Fence {
@@ -141,14 +132,18 @@ impl Fence {
         create_revision: Revision,
     ) -> Result<Self> {
         let fence = Self::watched_by_holder(store, session_ref, key, create_revision)?;
-        let lookup = store.needs_key_monitor().then(|| Mutex::new(KeyLookup::NotStarted));
-        Ok(Self { lookup, is_watched_by_holder: false, ..fence })
+        let monitor = if store.needs_key_monitor() {
+            KeyMonitor::Lookup(Mutex::new(KeyLookup::NotStarted))
+        } else {
+            KeyMonitor::LocalState
+        };
+        Ok(Self { monitor, ..fence })
     }
 
     /// Makes a client ask its member to report the loss of the key, unless it has asked already.
     pub(crate) fn monitor(&self) -> Result<()> {
-        let Some(lookup) = &self.lookup else { return Ok(()) };
-        if self.is_removed() || !matches!(*lookup.lock(), KeyLookup::NotStarted) {
+        let KeyMonitor::Lookup(lookup) = &self.monitor else { return Ok(()) };
+        if self.has_ended() || !matches!(*lookup.lock(), KeyLookup::NotStarted) {
             return Ok(());
         }
         // Submit without the lock, because that can run wakers.
@@ -163,7 +158,7 @@ impl Fence {
 
     /// Creates a fence that costs no request and no watcher.
     ///
-    /// The holder must call [`mark_removed`](Self::mark_removed) when the key is gone.
+    /// The holder must call [`mark_gone`](Self::mark_gone) when the key is gone.
     pub(crate) fn watched_by_holder(
         store: &Store,
         session_ref: SessionRef,
@@ -181,116 +176,9 @@ impl Fence {
             session_ref,
             key,
             identity,
-            is_removed: AtomicBool::new(false),
-            state: Mutex::default(),
-            lookup: None,
-            is_watched_by_holder: true,
+            life: Mutex::default(),
+            monitor: KeyMonitor::Holder,
         })
-    }
-
-    /// Records that the key is gone. The caller must hold no lock: see [`WakerSet::wake`].
-    pub(crate) fn mark_removed(&self) {
-        let mut state = self.state.lock();
-        self.is_removed.store(true, Ordering::SeqCst);
-        let wakers = state.removal_wakers.take();
-        let hold = state.hold.take();
-        drop(state);
-        if let Some(wakers) = wakers {
-            wakers.wake();
-        }
-        drop(hold);
-    }
-
-    /// Records that the outer fence is lost. The caller must hold no lock.
-    ///
-    /// No stop waits for the guard any more, but the key keeps its session open until its release.
-    fn mark_outer_lost(&self) {
-        let mut state = self.state.lock();
-        self.is_removed.store(true, Ordering::SeqCst);
-        state.is_promise_final = true;
-        let wakers = state.removal_wakers.take();
-        let hold = state.hold.take();
-        if hold.is_some() {
-            state.hold = Some(SessionHold::of(self.session_ref.clone(), HoldKind::Promise));
-        }
-        drop(state);
-        if let Some(wakers) = wakers {
-            wakers.wake();
-        }
-        drop(hold);
-    }
-
-    /// Makes the key keep its session open, because a direct call returns it to its caller.
-    ///
-    /// Fails if the session has ended, or if the guards of the backend were asked to finish.
-    pub(crate) fn hold_for_caller(&self) -> Result<()> {
-        self.set_hold(&mut self.state.lock(), HoldKind::Guard);
-        // Check after the hold is counted. A concurrent stop or close then either sees the hold, or
-        // is seen here.
-        check_guards_allowed(&self.store)?;
-        if self.session_ref.is_lost() { Err(self.lost_error()) } else { Ok(()) }
-    }
-
-    /// Removes and returns the key's hold on its session. The caller keeps the hold while it
-    /// releases the key, so that the lease is not revoked before that write.
-    pub(crate) fn take_hold(&self) -> Option<SessionHold> {
-        self.state.lock().hold.take()
-    }
-
-    /// Records that the holder may rely on the key until `deadline`, and returns that time.
-    ///
-    /// If the release is already scheduled, the result is no later than that release.
-    pub(super) fn promise(&self, deadline: Instant) -> Instant {
-        if self.outer().is_some_and(|outer| outer.is_removed()) {
-            self.mark_outer_lost();
-        }
-        let mut state = self.state.lock();
-        if !state.is_promise_final && !self.session_ref.managed_lease.is_tied {
-            state.promised_until = state.promised_until.max(deadline);
-            self.set_hold(&mut state, HoldKind::Promise);
-        }
-        if state.is_promise_final { deadline.min(state.promised_until) } else { deadline }
-    }
-
-    /// Gives the key a hold, unless it has one or is removed.
-    fn set_hold(&self, state: &mut FenceState, kind: HoldKind) {
-        if !self.is_removed() {
-            state.hold.get_or_insert_with(|| SessionHold::of(self.session_ref.clone(), kind));
-        }
-    }
-
-    /// Forgets the deadlines that were promised to the work of a loop, because it has returned.
-    pub(crate) fn forget_promise(&self) {
-        let mut state = self.state.lock();
-        state.promised_until = Instant::default();
-        let hold = state.hold.take();
-        drop(state);
-        drop(hold);
-    }
-
-    /// Marks the key as lost, because its work is dropped. A step of that work may still run on
-    /// another thread, and rely on a result of `valid_until`.
-    ///
-    /// If such a deadline is in the future, the session stays open until then, and the caller must
-    /// release the key through the returned [`PromisedKey`]. Otherwise the caller releases the key
-    /// as usual.
-    pub(crate) fn on_work_dropped(&self) -> Option<PromisedKey> {
-        // Take a new hold first, so that a concurrent close never finds the key without one.
-        let hold = SessionHold::of(self.session_ref.clone(), HoldKind::Promise);
-        let mut state = self.state.lock();
-        state.is_promise_final = true;
-        let until = state.promised_until;
-        drop(state);
-        self.mark_removed();
-        (until > self.store.now()).then_some(PromisedKey { hold, until })
-    }
-
-    fn removal_wakers(&self) -> Arc<WakerSet> {
-        Arc::clone(self.state.lock().removal_wakers.get_or_insert_default())
-    }
-
-    fn is_removed(&self) -> bool {
-        self.is_removed.load(Ordering::SeqCst)
     }
 
     /// Returns the fencing token, which is the create revision of the key.
@@ -307,16 +195,16 @@ impl Fence {
     ///
     /// The session check is exact. The key check uses a member's state, which may be out of date.
     pub(crate) fn is_lost(&self) -> bool {
-        if self.is_removed() {
+        if self.has_ended() {
             return true;
         }
         if self.session_ref.is_lost() {
             // This also gives up the hold, so that no stop waits for a lost guard.
-            self.mark_removed();
+            self.mark_lost(EndCause::SessionEnded);
             return true;
         }
         if self.outer().is_some_and(|outer| outer.is_lost()) {
-            self.mark_outer_lost();
+            self.mark_lost(EndCause::OuterLost);
             return true;
         }
         !self.key_exists()
@@ -329,19 +217,19 @@ impl Fence {
         if self.store.check_open().is_err() {
             return false;
         }
-        let exists = match &self.lookup {
-            Some(lookup) => lookup.lock().is_pending(|| self.removal_wakers()),
-            None if self.is_watched_by_holder => true,
-            None => {
+        let loss = match &self.monitor {
+            KeyMonitor::Lookup(lookup) => lookup.lock().loss(|| self.end_wakers()),
+            KeyMonitor::Holder => None,
+            KeyMonitor::LocalState => {
                 let Ok(reader) = self.store.reader() else { return false };
                 let found = reader.get(&self.identity.key, None);
-                found.is_ok_and(|(_, kv)| kv.is_some_and(|kv| self.matches(&kv)))
+                let exists = found.is_ok_and(|(_, kv)| kv.is_some_and(|kv| self.matches(&kv)));
+                (!exists).then(|| self.cause_of_absence())
             }
         };
-        if !exists {
-            self.mark_removed();
-        }
-        exists
+        let Some(cause) = loss else { return true };
+        self.mark_lost(cause);
+        false
     }
 
     /// Returns the time until which the key is certain to exist, unless another client removes it.
@@ -350,7 +238,7 @@ impl Fence {
     /// result is a promise: see [`on_work_dropped`](Self::on_work_dropped).
     pub(crate) fn valid_until(&self) -> std::time::Instant {
         let deadline = self.session_ref.managed_lease.deadline();
-        let deadline = if self.is_removed() { deadline } else { self.promise(deadline) };
+        let deadline = if self.has_ended() { deadline } else { self.promise(deadline) };
         let own = self.session_ref.valid_until(deadline, || self.is_lost());
         self.outer().map_or(own, |outer| own.min(outer.valid_until()))
     }
@@ -361,15 +249,27 @@ impl Fence {
             return error;
         }
 
-        if let Some((job, _)) = JobKey::parse(&self.key) {
-            let id = job.id.escape_ascii();
-            let token = self.token();
-            return self.session_ref.lost_error(format!(
-                "the claim of job \"{id}\" with token {token} has ended: the job is finished or \
-                 cancelled, its time limit has passed, or its session has ended"
-            ));
-        }
+        let job = JobKey::parse(&self.key);
+        let token = self.token();
+        let session_end = self.session_ref.is_lost().then_some(EndCause::SessionEnded);
+        let cause = match self.end_cause().or(session_end) {
+            Some(EndCause::Released | EndCause::Abandoned) => "this process has given it up".into(),
+            Some(EndCause::WorkDropped) => "its work was dropped".into(),
+            Some(EndCause::KeyGone) if job.is_some() => {
+                "the job is finished or cancelled, or its time limit has passed".into()
+            }
+            Some(EndCause::KeyGone) => format!("its key with token {token} is gone"),
+            Some(EndCause::SessionEnded) => "its session has ended".into(),
+            Some(EndCause::OuterLost) => "an outer guard is lost".into(),
+            Some(EndCause::Unwatched(error)) => format!("its key cannot be watched ({error})"),
+            None => "its key cannot be read".into(),
+        };
 
+        if let Some((job, _)) = job {
+            let id = job.id.escape_ascii();
+            let text = format!("the claim of job \"{id}\" with token {token} has ended: {cause}");
+            return self.session_ref.lost_error(text);
+        }
         let name = if let Some(reserved) = ReservedKey::parse(&self.key) {
             reserved.name
         } else {
@@ -377,30 +277,23 @@ impl Fence {
             self.key.slice(..last_slash.unwrap_or(self.key.len()))
         };
         let name = name.escape_ascii();
-        let failure = self.lookup.as_ref().and_then(|lookup| lookup.lock().failure());
-        let cause = if self.session_ref.is_lost() {
-            "its session has ended: acquire it again".to_owned()
-        } else if let Some(failure) = failure {
-            format!("its key cannot be watched ({failure}): acquire it again")
-        } else {
-            format!("its key with token {} is gone: acquire it again", self.token())
-        };
-        self.session_ref.lost_error(format!("\"{name}\" is no longer held, because {cause}"))
+        let text = format!("\"{name}\" is no longer held, because {cause}: acquire it again");
+        self.session_ref.lost_error(text)
     }
 
     /// Returns a future that completes when the key may be gone.
     ///
     /// The key must have existed at `revision`.
     pub(crate) fn changed_after(self: &Arc<Self>, revision: Revision) -> Result<FenceChanged> {
-        let removal_waker = WakerSlot::new(&self.removal_wakers());
-        let watcher = if self.lookup.is_none() && !self.is_watched_by_holder {
+        let end_waker = WakerSlot::new(&self.end_wakers());
+        let watcher = if matches!(self.monitor, KeyMonitor::LocalState) {
             Some(self.store.watch(self.key.clone()).from_revision(revision.next()).start()?)
         } else {
             None
         };
         Ok(FenceChanged {
             fence: Arc::clone(self),
-            removal_waker,
+            end_waker,
             watcher,
             outer_lost: self.outer().map(Self::lost),
         })
@@ -444,7 +337,7 @@ impl Fence {
                 fence.lost().await;
                 // The wait also ends if the key cannot be watched or read. Only a recorded loss is
                 // final, and keeps the inner fences from promising later deadlines.
-                if fence.is_lost() && fence.is_removed() {
+                if fence.is_lost() && fence.has_ended() {
                     return steps.await;
                 }
                 if pause(&fence.store, MONITOR_PAUSE).await.is_err() {
@@ -490,30 +383,11 @@ impl Fence {
             Response::Applied(CommandResponse::Rejected(Rejection::FenceLost(token)))
                 if *token == self.token() =>
             {
-                self.mark_removed();
+                self.mark_gone();
                 Err(self.lost_error())
             }
             _ => Ok(()),
         }
-    }
-}
-
-/// A key whose work was dropped before the deadline that was promised to it.
-#[must_use = "the key must be released at the deadline"]
-pub(crate) struct PromisedKey {
-    hold: SessionHold,
-    until: Instant,
-}
-
-impl PromisedKey {
-    /// Runs `release` at the deadline. If the backend ends first, the lease is left to expire.
-    pub(crate) fn release_at_deadline(self, release: impl FnOnce() + Send + 'static) {
-        let Self { hold, until } = self;
-        let store = hold.store.clone();
-        run_after(&store, until.since(store.now()), move || {
-            release();
-            drop(hold);
-        });
     }
 }
 
@@ -533,30 +407,25 @@ impl fmt::Debug for Fence {
             .field("lease", &self.identity.lease)
             // Do not call `self.is_lost()`: it can record a loss and wake tasks, which formatting
             // must not do.
-            .field("is_lost", &(self.is_removed() || self.session_ref.is_lost()))
+            .field("is_lost", &(self.has_ended() || self.session_ref.is_lost()))
             .finish_non_exhaustive()
     }
 }
 
 impl KeyLookup {
-    /// Returns whether the request has no response yet. If so, the response will wake `wakers`.
-    fn is_pending(&mut self, wakers: impl FnOnce() -> Arc<WakerSet>) -> bool {
-        let Self::Pending(response) = self else { return matches!(self, Self::NotStarted) };
-        let waker = Waker::from(wakers());
-        let Poll::Ready(result) = Pin::new(response).poll(&mut Context::from_waker(&waker)) else {
-            return true;
-        };
-        *self = match result {
-            Ok(_) => Self::KeyGone,
-            Err(error) => Self::Failed(error),
-        };
-        false
-    }
-
-    fn failure(&self) -> Option<String> {
+    /// Returns why the key is lost. If the request has no response yet, that will wake `wakers`.
+    fn loss(&mut self, wakers: impl FnOnce() -> Arc<WakerSet>) -> Option<EndCause> {
+        if let Self::Pending(response) = self {
+            let waker = Waker::from(wakers());
+            match Pin::new(response).poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(Ok(_)) => *self = Self::Ended(EndCause::KeyGone),
+                Poll::Ready(Err(error)) => *self = Self::Ended(EndCause::Unwatched(error)),
+                Poll::Pending => {}
+            }
+        }
         match self {
-            Self::Failed(error) => Some(error.to_string()),
-            Self::NotStarted | Self::Pending(_) | Self::KeyGone => None,
+            Self::Ended(cause) => Some(cause.clone()),
+            Self::NotStarted | Self::Pending(_) => None,
         }
     }
 }
@@ -567,7 +436,7 @@ impl KeyLookup {
 /// does.
 pub(crate) struct FenceChanged {
     fence: Arc<Fence>,
-    removal_waker: WakerSlot,
+    end_waker: WakerSlot,
     /// `None` on a client, and if the holder watches the key.
     watcher: Option<Watcher>,
     /// Completes when the outer fence is lost. `None` if there is no outer fence.
@@ -578,16 +447,16 @@ impl Future for FenceChanged {
     type Output = Result<()>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        let Self { fence, removal_waker, watcher, outer_lost } = self.get_mut();
+        let Self { fence, end_waker, watcher, outer_lost } = self.get_mut();
         if let Some(outer_lost) = outer_lost
             && Pin::new(outer_lost).poll(context).is_ready()
         {
-            fence.mark_outer_lost();
+            fence.mark_lost(EndCause::OuterLost);
         }
         // Set the waker first. Otherwise the key could be lost unnoticed after the check.
-        removal_waker.set(context.waker());
+        end_waker.set(context.waker());
         match watcher {
-            _ if fence.is_removed() => Poll::Ready(Ok(())),
+            _ if fence.has_ended() => Poll::Ready(Ok(())),
             Some(watcher) => watcher.poll_event(context, &|event| !fence.matches(event.kv())),
             None if fence.key_exists() => Poll::Pending,
             None => Poll::Ready(Ok(())),

@@ -76,7 +76,7 @@ pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, run_tracked};
 pub(crate) use cluster::{begin_stop, bootstrap, check_readiness, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
-pub(crate) use fence::{Fence, run_fenced};
+pub(crate) use fence::{EndCause, Fence, KeyDeparture, run_fenced};
 pub use kv::{Delete, ExpiringPut, Put};
 use kv::{DeleteMethod, PutMethod};
 pub(crate) use lag::{check_not_lagging, wait_while_lagging};

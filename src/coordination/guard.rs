@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::future::{Future, pending};
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -47,26 +46,33 @@ use crate::error::Result;
 /// ```
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
-    entry: Arc<WaitQueueEntry>,
+    entry: WaitQueueEntry,
     store: Store,
     stop: StopRequest,
     /// When the caller received the guard. `None` if the metrics ignore the guard, or have counted
     /// its end.
     granted_at: Option<Instant>,
-    /// Whether a `RoleLoop` has passed this guard to the user's work closure. The `RoleLoop` then
-    /// owns the entry, and dropping this guard releases nothing.
-    is_owned_by_loop: bool,
-    /// `None` unless the loop of the work has a timeout for progress.
-    progress: Option<ProgressReporter>,
-    /// Deletes the key after the loss of an outer fence, even if the holder hangs.
-    cleanup: Option<BackgroundTask>,
+    owner: EntryOwner,
+}
+
+/// What releases the entry of a guard.
+enum EntryOwner {
+    /// Dropping the guard releases the entry.
+    Guard {
+        /// Deletes the key after the loss of an outer fence, even if the holder hangs.
+        cleanup: Option<BackgroundTask>,
+    },
+    /// A `RoleLoop` has passed the guard to its work, and releases the entry itself.
+    Loop {
+        /// `None` unless the loop has a timeout for progress.
+        progress: Option<ProgressReporter>,
+    },
 }
 
 impl LockGuard {
     pub(super) fn new(entry: WaitQueueEntry) -> Self {
-        let entry = Arc::new(entry);
         let cleanup = entry.outer().map(|outer| {
-            let entry = Arc::clone(&entry);
+            let entry = entry.clone();
             outer.release_after_loss(entry.session_ref.clone(), move || entry.leave_again())
         });
         Self {
@@ -74,9 +80,7 @@ impl LockGuard {
             entry,
             stop: StopRequest::default(),
             granted_at: None,
-            is_owned_by_loop: false,
-            progress: None,
-            cleanup,
+            owner: EntryOwner::Guard { cleanup },
         }
     }
 
@@ -110,23 +114,22 @@ impl LockGuard {
 
     /// Creates the guard that a `RoleLoop` passes to the user's work closure. Dropping this guard
     /// releases nothing.
-    pub(super) fn for_work(entry: Arc<WaitQueueEntry>, stop: &StopSignal) -> Self {
+    pub(super) fn for_work(entry: WaitQueueEntry, stop: &StopSignal) -> Self {
         Self {
             store: entry.fenced_store(),
             entry,
             stop: StopRequest { signal: Some(stop.clone()), is_direct: false },
             granted_at: None,
-            is_owned_by_loop: true,
-            progress: None,
-            cleanup: None,
+            owner: EntryOwner::Loop { progress: None },
         }
     }
 
     /// Returns a second guard for the same entry, of the kind that [`for_work`](Self::for_work)
     /// creates. Its reports of progress keep `promise`.
     pub(super) fn share(&self, stop: &StopSignal, promise: Option<&ProgressPromise>) -> Self {
-        let mut guard = Self::for_work(Arc::clone(&self.entry), stop);
-        guard.progress = promise.map(|promise| promise.reporter().clone());
+        let mut guard = Self::for_work(self.entry.clone(), stop);
+        let progress = promise.map(|promise| promise.reporter().clone());
+        guard.owner = EntryOwner::Loop { progress };
         guard
     }
 
@@ -165,7 +168,7 @@ impl LockGuard {
         }
     }
 
-    pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
+    pub(super) fn entry(&self) -> &WaitQueueEntry {
         &self.entry
     }
 
@@ -281,7 +284,7 @@ impl LockGuard {
     /// The call is cheap and needs no I/O. It has no effect without that
     /// [option](crate::role::RoleLoop#method.progress_timeout), or after the work has ended.
     pub fn report_progress(&self) {
-        if let Some(progress) = &self.progress {
+        if let EntryOwner::Loop { progress: Some(progress) } = &self.owner {
             progress.report();
         }
     }
@@ -296,7 +299,10 @@ impl LockGuard {
     pub(super) async fn leave(mut self, context: &CallContext) -> Result<bool> {
         self.count_end();
         let leave = self.entry.leave(context);
-        let _cleanup = self.cleanup.take();
+        let _cleanup = match &mut self.owner {
+            EntryOwner::Guard { cleanup } => cleanup.take(),
+            EntryOwner::Loop { .. } => None,
+        };
         // Drop the guard now. After a failed request, dropping it would start a second deletion.
         drop(self);
         leave.await
@@ -322,14 +328,14 @@ impl fmt::Debug for LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         self.count_end();
-        if !self.is_owned_by_loop {
+        if matches!(self.owner, EntryOwner::Guard { .. }) {
             self.entry.leave_in_background();
         }
     }
 }
 
 /// Tells an entry that its work was dropped. The field is `None` after the work has returned.
-struct RunningWork<'a>(Option<&'a Arc<WaitQueueEntry>>);
+struct RunningWork<'a>(Option<&'a WaitQueueEntry>);
 
 impl Drop for RunningWork<'_> {
     fn drop(&mut self) {

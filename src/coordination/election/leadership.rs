@@ -45,8 +45,7 @@ pub struct Leadership {
 impl Leadership {
     pub(super) fn new(guard: LockGuard, queue: WaitQueue, priority: u32) -> Self {
         let session = Session::of_fence(guard.entry());
-        let registration =
-            register_leadership(queue.directory.clone(), Arc::clone(&**guard.entry()));
+        let registration = register_leadership(queue.directory.clone(), Arc::clone(guard.entry()));
         Self { guard, session, queue, priority, _registration: registration }
     }
 
@@ -80,13 +79,13 @@ impl Leadership {
     /// [`Lost`](ErrorKind::Lost) if the candidate no longer leads. The value is then
     /// unchanged. Otherwise the errors of [`Put`](crate::kv::Put).
     pub fn proclaim(&self, value: impl IntoBytes) -> Call<PutResponse> {
-        let entry = Arc::clone(self.guard.entry());
+        let entry = self.guard.entry().clone();
         let put = self.store().put(entry.key.clone(), value).lease(entry.session_ref.lease());
         Call::new(&self.queue.store, async move |context| {
             match context.run(put).await {
                 // A lease that has expired ends the leadership, even if its keys still exist.
                 Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
-                    entry.mark_removed();
+                    entry.mark_gone();
                     Err(entry.lost_error())
                 }
                 result => result,
@@ -106,7 +105,7 @@ impl Leadership {
     /// The errors of [`Put`](crate::kv::Put) that do not concern keys. After an error, or if a
     /// pending call is dropped, the candidate resigns in the background.
     pub fn resign(&self) -> Call<bool> {
-        let entry = Arc::clone(self.guard.entry());
+        let entry = self.guard.entry().clone();
         Call::new(&self.queue.store, async move |context| entry.leave(&context).await)
     }
 
@@ -117,7 +116,7 @@ impl Leadership {
     /// in a later term even if it returns `Ok`.
     pub fn outranked(&self) -> Notice {
         let stop = self.guard.stop().cloned();
-        let entry = Arc::clone(self.guard.entry());
+        let entry = self.guard.entry().clone();
         let priority = self.priority;
         Notice::new(&self.queue.store, async move {
             let label = format!("leader {}", entry.key.escape_ascii());

@@ -31,7 +31,6 @@ mod run;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -367,7 +366,7 @@ impl Election {
 
             // The delay has passed, or a newer candidate has a higher priority. So move to the end
             // of the queue. The transaction that creates the new entry also deletes the old one.
-            options.replaces = Some(Arc::clone(entry));
+            options.replaces = Some(entry.clone());
             let moved = queue.enter(session_ref, &options, context).await;
             options.replaces = None;
             guard = match moved {

@@ -75,7 +75,7 @@ impl ClaimWatch {
         drop(state);
 
         if let Some(ended) = ended {
-            ended.mark_removed();
+            ended.mark_gone();
         }
         if is_earliest {
             WakerSet::wake(&self.claims.wakers);
@@ -91,7 +91,7 @@ impl ClaimWatch {
         }
         let ended = state.fences.remove(&fence.key).expect("the claim was just found");
         drop(state);
-        ended.mark_removed();
+        ended.mark_gone();
     }
 
     pub(super) fn remove(&self, fence: &Arc<Fence>) {
@@ -159,7 +159,7 @@ impl WatchedClaims {
         state.held_at = (!state.fences.is_empty()).then_some(revision);
         drop(state);
         for fence in ended {
-            fence.mark_removed();
+            fence.mark_gone();
         }
     }
 }

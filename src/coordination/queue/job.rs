@@ -14,7 +14,8 @@ use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
 use crate::api::call::{BackgroundTask, Call, CallContext, Notice, impl_call, unexpected_response};
 use crate::api::{
-    Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
+    Compare, EndCause, Fence, IntoBytes, IntoOps, KeyDeparture, Op, SessionRef, Store, Txn,
+    TxnResponse, decode_text,
 };
 use crate::base::ids::Revision;
 use crate::base::sync::OnceLock;
@@ -301,9 +302,6 @@ pub(super) struct HeldClaim {
     has_logged: AtomicBool,
     /// The number of pending requests that end the claim.
     ending: AtomicUsize,
-    /// Whether this process has ended the claim, or has asked its backend to end it in the
-    /// background.
-    has_ended: AtomicBool,
     /// Releases the job of a direct call after the loss of an outer fence.
     cleanup: OnceLock<BackgroundTask>,
 }
@@ -349,7 +347,6 @@ impl HeldClaim {
             is_watched: AtomicBool::new(false),
             has_logged: AtomicBool::new(false),
             ending: AtomicUsize::new(0),
-            has_ended: AtomicBool::new(false),
             cleanup: OnceLock::new(),
         })
     }
@@ -425,7 +422,7 @@ impl HeldClaim {
             }
             let has_changed = result?;
             if !has_changed {
-                claim.fence.mark_removed();
+                claim.fence.mark_gone();
                 return Err(claim.fence.lost_error());
             }
             claim.mark_ended();
@@ -435,13 +432,8 @@ impl HeldClaim {
 
     /// Ends the claim without waiting, unless this process has ended it already.
     fn end_in_background(&self, change: impl FnOnce() -> JobChange) {
-        if self.has_ended() {
-            return;
-        }
-        // Keep the session open until the write is submitted, because its end releases the job.
-        let _hold = self.fence.take_hold();
-        let had_ended = self.mark_ended();
-        if !had_ended {
+        // The session stays open until the write is submitted, because its end releases the job.
+        if let Some(_departure) = self.begin_leaving() {
             self.fence.store.write_in_background(Command::Job(self.command(change())));
         }
     }
@@ -451,15 +443,10 @@ impl HeldClaim {
         if self.has_ended() {
             return;
         }
-        let Some(promised) = self.fence.on_work_dropped() else {
-            return self.release_in_background();
-        };
-        let had_ended = self.mark_ended();
-        if !had_ended {
-            let store = self.fence.store.clone();
-            let release = self.command(JobChange::Release { claim: self.to_ref(), delay: 0 });
-            promised.release_at_deadline(move || store.write_in_background(Command::Job(release)));
-        }
+        let store = self.fence.store.clone();
+        let release = self.command(JobChange::Release { claim: self.to_ref(), delay: 0 });
+        self.fence.on_work_dropped(move || store.write_in_background(Command::Job(release)));
+        self.release_in_background();
     }
 
     /// Acknowledges the job without waiting, unless this process has ended the claim already.
@@ -467,8 +454,7 @@ impl HeldClaim {
     /// The ack has the fences and the conditions of the worker's handle. If one is lost, the
     /// worker ends its session, which releases the job.
     pub(super) fn ack_in_background(&self) {
-        let had_ended = self.mark_ended();
-        if !had_ended {
+        if let Some(_departure) = self.begin_leaving() {
             let ack = JobChange::Ack { claim: self.to_ref(), result: Bytes::new() };
             self.fence.store.write_restricted_in_background(Command::Job(self.command(ack)));
         }
@@ -503,20 +489,25 @@ impl HeldClaim {
         !self.is_ending() && self.fence.is_lost() && !self.is_ending()
     }
 
-    /// Records that the claim has ended. Returns whether that was already recorded.
-    pub(super) fn mark_ended(&self) -> bool {
-        let had_ended = self.has_ended.swap(true, Ordering::SeqCst);
-        self.fence.mark_removed();
+    /// Records that this process ends the claim: see [`Fence::begin_leaving`].
+    fn begin_leaving(&self) -> Option<KeyDeparture> {
+        let departure = self.fence.begin_leaving(EndCause::Released);
         if let Some(watch) = self.claim_watch()
             && self.is_watched.load(Ordering::SeqCst)
         {
             watch.remove(&self.fence);
         }
-        had_ended
+        departure
     }
 
+    /// Records that a write of this process has ended the claim.
+    pub(super) fn mark_ended(&self) {
+        drop(self.begin_leaving());
+    }
+
+    /// Returns whether this process has ended the claim, or has left that to its backend.
     pub(super) fn has_ended(&self) -> bool {
-        self.has_ended.load(Ordering::SeqCst)
+        self.fence.is_departing()
     }
 
     /// Returns whether this process has ended the claim, or is about to.

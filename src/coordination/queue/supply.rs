@@ -224,10 +224,11 @@ impl PendingAck {
 
     fn complete(self, was_held: bool) {
         let claim = self.claim();
-        let had_ended = claim.mark_ended();
-        if !was_held && !had_ended {
+        if !was_held && !claim.has_ended() {
+            claim.fence.mark_gone();
             claim.log_loss();
         }
+        claim.mark_ended();
     }
 }
 

@@ -173,7 +173,7 @@ pub(super) struct HeldRole {
     pub(super) session_ref: SessionRef,
     /// The key that represents the role. `None` if the role has no key and lasts as long as the
     /// session.
-    pub(super) entry: Option<Arc<WaitQueueEntry>>,
+    pub(super) entry: Option<WaitQueueEntry>,
     pub(super) since: Instant,
     pub(super) log: RoleLog,
 }
@@ -184,7 +184,7 @@ impl HeldRole {
     }
 
     fn is_released(&self) -> bool {
-        self.entry.as_ref().is_some_and(|entry| entry.is_released())
+        self.entry.as_ref().is_some_and(WaitQueueEntry::is_released)
     }
 
     fn is_lost(&self) -> bool {

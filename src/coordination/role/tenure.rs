@@ -60,7 +60,7 @@ impl Tenure {
     /// Records that the role is now held. Without a `guard`, it is held as long as the session
     /// lasts.
     pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
-        let entry = guard.map(|guard| Arc::clone(guard.entry()));
+        let entry = guard.map(|guard| guard.entry().clone());
         let session_ref = self.session_ref.clone();
         let since = self.control.store.now();
         self.control.begin_role(HeldRole { session_ref, entry, since, log: self.log.clone() });

@@ -7,8 +7,8 @@ use std::pin::pin;
 use futures_util::future::{AbortHandle, AbortRegistration, Abortable};
 
 use super::Shard;
-use crate::api::Fence;
 use crate::api::retry::Retry;
+use crate::api::{EndCause, Fence};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::coordination::guard::LockGuard;
@@ -59,7 +59,7 @@ impl ShardSlot {
         log: RoleLog,
     ) -> Self {
         let stop = StopSignal::default();
-        let guard = LockGuard::for_work(WaitQueueEntry::from_fence(fence).into(), &stop);
+        let guard = LockGuard::for_work(WaitQueueEntry::from_fence(fence), &stop);
         log.gained_shard(index, guard.token());
         Self { index, guard, stop, running: None, due: Some(now), started_at: now, retry, log }
     }
@@ -75,8 +75,8 @@ impl ShardSlot {
     }
 
     /// Records that the key is gone or will be deleted.
-    pub(super) fn mark_lost(&self) {
-        self.guard.entry().mark_removed();
+    pub(super) fn mark_lost(&self, cause: EndCause) {
+        self.guard.entry().mark_lost(cause);
     }
 
     /// Gives up running work. The key stays until the deadline that was promised to it.
@@ -87,11 +87,11 @@ impl ShardSlot {
     }
 
     /// Returns whether the key must stay for dropped work. A timer deletes it then.
-    pub(super) fn is_promised(&self) -> bool {
-        self.guard.entry().is_promised()
+    pub(super) fn is_lingering(&self) -> bool {
+        self.guard.entry().is_lingering()
     }
 
-    /// Deletes the key in the background, unless it is [promised](Self::is_promised).
+    /// Deletes the key in the background, unless it is [lingering](Self::is_lingering).
     pub(super) fn leave_in_background(&self) {
         self.guard.entry().leave_in_background();
     }
@@ -121,7 +121,7 @@ impl ShardSlot {
             }
             None if is_lost || self.stop.is_raised() => {
                 self.due = None;
-                self.mark_lost();
+                self.mark_lost(EndCause::Abandoned);
                 return SlotAction::Release;
             }
             None if is_due => {
@@ -158,7 +158,7 @@ impl ShardSlot {
 
 impl Drop for ShardSlot {
     fn drop(&mut self) {
-        self.mark_lost();
+        self.mark_lost(EndCause::Abandoned);
         let reason = self.stop.cause().map_or("the shard was lost", StopCause::describe);
         self.log.ended_shard(self.index, self.token(), reason);
     }

@@ -23,8 +23,8 @@ use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::Pull;
 use crate::api::{
-    Compare, Fence, KeyValue, Op, SessionRef, Store, Txn, map_missing_lease, max_holder_puts,
-    run_fenced,
+    Compare, EndCause, Fence, KeyValue, Op, SessionRef, Store, Txn, map_missing_lease,
+    max_holder_puts, run_fenced,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::LogLimit;
@@ -348,7 +348,7 @@ impl ShardWorker {
         let is_owned = token == Some(slot.token());
         let leave_cause = tenure.stop.cause().filter(|_| self.registration.is_none());
         if !is_owned {
-            slot.mark_lost();
+            slot.mark_lost(EndCause::KeyGone);
         } else if let Some(cause) = leave_cause {
             // The loop has one grace period for all shards.
             slot.stop(cause, None);
@@ -366,7 +366,7 @@ impl ShardWorker {
                 }
             }
             SlotAction::Start(run) => return Ok(Some(run)),
-            SlotAction::Release if is_owned && slot.is_promised() => {}
+            SlotAction::Release if is_owned && slot.is_lingering() => {}
             SlotAction::Release if is_owned => {
                 self.releases.insert(index, slot.token());
             }
@@ -390,6 +390,7 @@ impl ShardWorker {
         let Some(registration) = &self.registration else { return Ok(None) };
         let entry = registration.entry();
         if !self.mirror.directory.get(&entry.key).is_some_and(|kv| entry.matches(kv)) {
+            entry.mark_gone();
             return Err(entry.lost_error());
         }
 

@@ -1,12 +1,10 @@
 //! Entering a wait queue.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use super::{ReadMode, WaitQueue, WaitQueueEntry};
 use crate::api::call::CallContext;
-use crate::api::{EntryWrite, SessionRef, check_not_own_lock, map_missing_lease};
+use crate::api::{EndCause, EntryWrite, SessionRef, check_not_own_lock, map_missing_lease};
 use crate::base::ids::LeaseId;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
@@ -28,7 +26,7 @@ pub(in crate::coordination) struct EnterOptions {
     pub(in crate::coordination) require_absent: Option<Bytes>,
     /// An older entry to replace with the new entry. If the older entry's key is gone, no entry is
     /// created.
-    pub(in crate::coordination) replaces: Option<Arc<WaitQueueEntry>>,
+    pub(in crate::coordination) replaces: Option<WaitQueueEntry>,
     /// Whether the write also finds out if the entry is alone, and so a holder.
     pub(in crate::coordination) counts_entries: bool,
     /// Whether a failed write must not be repeated. The second entry could have to wait for an
@@ -112,7 +110,8 @@ impl WaitQueue {
             return Ok(None);
         };
         if let Some(replaced) = &options.replaces {
-            replaced.mark_deleted();
+            // The write has deleted the old key already.
+            drop(replaced.begin_leaving(EndCause::Abandoned));
         }
         let entry = WaitQueueEntry::created(&self.store, session_ref.clone(), key, created)?;
         Ok(Some(LockGuard::new(entry)))

@@ -50,7 +50,7 @@ impl LockRule {
         self.queue.check_not_own(&self.options)?;
         wait_while_lagging(context, &self.queue.directory, self.permits).await?;
         let guard = self.queue.enter(session_ref, &self.options, context).await?;
-        if guard.entry().is_holder() {
+        if guard.entry().is_held() {
             return Ok(guard);
         }
         let turn = guard.entry().wait_turn(EntryRole::Waiter);
@@ -82,7 +82,7 @@ impl LockRule {
         check_not_lagging(context, &self.queue.directory, None).await?;
         let options = EnterOptions { is_single_attempt: true, ..self.options.clone() };
         let guard = self.queue.enter(session_ref, &options, context).await?;
-        if guard.entry().is_holder() {
+        if guard.entry().is_held() {
             return Ok(Some(guard));
         }
         let is_granted = guard.entry().turn(context).await.and_then(|turn| self.is_granted(turn));

@@ -26,7 +26,7 @@ impl WaitQueueEntry {
 
     fn check_held(&self, turn: Turn) -> Result<Turn> {
         if turn == Turn::Gone {
-            self.mark_removed();
+            self.mark_gone();
         }
         if turn == Turn::Granted {
             self.mark_holder();

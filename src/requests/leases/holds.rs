@@ -19,8 +19,7 @@ use crate::base::latch::Latch;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
-use crate::state_machine::txn::TxnCommand;
-use crate::state_machine::{Command, KeyAge};
+use crate::state_machine::KeyAge;
 
 /// Why a session is held open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,8 +164,8 @@ impl ManagedLease {
         let waiters = std::mem::take(&mut holds.waiters);
         drop(holds);
         for (key, seen) in waiters.into_values() {
-            let deletion = TxnCommand::release(key, self.lease(), KeyAge::CreatedAfter(seen));
-            self.caller_state.delete_later(PendingDeletion::new(Command::Txn(deletion), false));
+            let deletion = PendingDeletion::of_key(key, self.lease(), KeyAge::CreatedAfter(seen));
+            self.caller_state.delete_later(deletion);
         }
         true
     }

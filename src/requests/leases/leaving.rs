@@ -12,7 +12,6 @@ use bytes::Bytes;
 use super::managed::CallerState;
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
-use crate::state_machine::Command;
 
 #[derive(Debug, Default)]
 pub struct LeavingKeys {
@@ -26,7 +25,7 @@ struct LeavingState {
     keys: BTreeMap<Bytes, Departure>,
     last_number: u64,
     /// The key of each pending deletion, by its encoded command.
-    retried: BTreeMap<Bytes, Vec<u8>>,
+    retried: BTreeMap<Bytes, Bytes>,
 }
 
 #[derive(Debug)]
@@ -63,13 +62,8 @@ impl LeavingKeys {
         self.state.lock().retried.values().any(|key| key.starts_with(directory))
     }
 
-    /// Records a pending deletion. The first comparison of its transaction names the deleted key.
-    pub(super) fn begin_retries(&self, encoded: &Bytes, command: &Command) {
-        if let Command::Txn(txn) = command
-            && let Some(compare) = txn.compares.first()
-        {
-            self.state.lock().retried.insert(encoded.clone(), compare.range.start().to_vec());
-        }
+    pub(super) fn begin_retries(&self, encoded: &Bytes, key: &Bytes) {
+        self.state.lock().retried.insert(encoded.clone(), key.clone());
     }
 
     pub(super) fn end_retries(&self, encoded: &Bytes) {

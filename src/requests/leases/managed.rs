@@ -36,7 +36,8 @@ use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::hot_keys::HotKeys;
 use crate::requests::lag::LagState;
-use crate::state_machine::{Command, CommandResponse, LeaseKeys, Restriction};
+use crate::state_machine::txn::TxnCommand;
+use crate::state_machine::{Command, CommandResponse, KeyAge, LeaseKeys, Restriction};
 
 #[cfg(test)]
 mod tests;
@@ -203,12 +204,21 @@ pub struct PendingDeletion {
     pub key_exists: bool,
     /// The conditions without which the command has no effect.
     pub restriction: Restriction,
+    /// The full key, if it belongs to a guard or a waiter. `None` for claims and leases.
+    pub key: Option<Bytes>,
 }
 
 impl PendingDeletion {
     /// Creates a deletion without conditions.
     pub fn new(command: Command, key_exists: bool) -> Self {
-        Self { command, key_exists, restriction: Restriction::default() }
+        Self { command, key_exists, restriction: Restriction::default(), key: None }
+    }
+
+    /// Creates the deletion of a full `key`: see [`TxnCommand::release`].
+    pub fn of_key(key: Bytes, lease: LeaseId, age: KeyAge) -> Self {
+        let command = Command::Txn(TxnCommand::release(key.clone(), lease, age));
+        let key_exists = !matches!(age, KeyAge::CreatedAfter(_));
+        Self { key: Some(key), ..Self::new(command, key_exists) }
     }
 
     pub fn encode(&self) -> BytesMut {
@@ -260,7 +270,9 @@ impl CallerState {
     pub fn delete_later(&self, pending: PendingDeletion) {
         let encoded = pending.encode().freeze();
         let bytes = encoded.len();
-        self.leaving.begin_retries(&encoded, &pending.command);
+        if let Some(key) = &pending.key {
+            self.leaving.begin_retries(&encoded, key);
+        }
         let mut deletions = self.deletions.lock();
         if deletions.insert(encoded, pending).is_none() {
             self.pending_count.fetch_add(1, Ordering::SeqCst);

@@ -24,9 +24,9 @@ pub(crate) use self::life_cycle::{EndCause, KeyDeparture};
 use crate::api::call::{BackgroundTask, Notice, PendingResponse};
 use crate::api::retry::pause;
 use crate::api::watch::Watcher;
-use crate::api::{ReservedKey, SessionRef, Store};
+use crate::api::{ReservedKey, SessionRef, StopSource, Store};
 use crate::base::ids::Revision;
-use crate::base::sync::Mutex;
+use crate::base::sync::{Mutex, OnceLock};
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
@@ -87,6 +87,8 @@ pub(crate) struct Fence {
     pub(super) identity: KeyIdentity,
     life: Mutex<KeyLife>,
     monitor: KeyMonitor,
+    /// Empty until a caller or the work of a loop receives the key.
+    pub(super) stop: OnceLock<StopSource>,
 }
 
 /// How this process learns that a key is gone.
@@ -178,6 +180,7 @@ impl Fence {
             identity,
             life: Mutex::default(),
             monitor: KeyMonitor::Holder,
+            stop: OnceLock::new(),
         })
     }
 
@@ -253,7 +256,9 @@ impl Fence {
         let token = self.token();
         let session_end = self.session_ref.is_lost().then_some(EndCause::SessionEnded);
         let cause = match self.end_cause().or(session_end) {
-            Some(EndCause::Released | EndCause::Abandoned) => "this process has given it up".into(),
+            Some(EndCause::Released | EndCause::Resigned | EndCause::Abandoned) => {
+                "this process has given it up".into()
+            }
             Some(EndCause::WorkDropped) => "its work was dropped".into(),
             Some(EndCause::KeyGone) if job.is_some() => {
                 "the job is finished or cancelled, or its time limit has passed".into()

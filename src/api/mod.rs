@@ -50,6 +50,7 @@ pub(crate) mod retry;
 pub(crate) mod scope;
 mod session;
 mod session_hold;
+mod stop;
 mod store;
 mod store_backend;
 #[cfg(test)]
@@ -100,6 +101,7 @@ use session::OpenMethod;
 pub use session::{OpenSession, Session};
 pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
 pub(crate) use session_hold::{SessionHold, check_guards_allowed, finish_guards, guards_stopping};
+pub(crate) use stop::{StopCause, StopSignal, StopSource, run_unless};
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub(crate) use turns::{

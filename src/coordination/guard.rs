@@ -6,10 +6,10 @@ use std::future::{Future, pending};
 use bytes::Bytes;
 
 use super::release::Release;
-use super::role::{ProgressPromise, ProgressReporter, StopRequest, StopSignal, run_unless};
+use super::role::{ProgressPromise, ProgressReporter};
 use super::wait_queue::WaitQueueEntry;
 use crate::api::call::{BackgroundTask, CallContext, Notice};
-use crate::api::{Op, Store, TxnResponse};
+use crate::api::{EndCause, Op, Store, TxnResponse, run_unless};
 use crate::base::ids::Revision;
 use crate::base::lock_record::LockEvent;
 use crate::base::time::Instant;
@@ -48,7 +48,6 @@ use crate::error::Result;
 pub struct LockGuard {
     entry: WaitQueueEntry,
     store: Store,
-    stop: StopRequest,
     /// When the caller received the guard. `None` if the metrics ignore the guard, or have counted
     /// its end.
     granted_at: Option<Instant>,
@@ -78,7 +77,6 @@ impl LockGuard {
         Self {
             store: entry.fenced_store(),
             entry,
-            stop: StopRequest::default(),
             granted_at: None,
             owner: EntryOwner::Guard { cleanup },
         }
@@ -86,13 +84,12 @@ impl LockGuard {
 
     /// Prepares the guard to be returned by a direct call. It then keeps its session open, and the
     /// stop of its node waits for it. If this fails, the key is deleted.
-    pub(super) async fn for_caller(mut self) -> Result<Self> {
+    pub(super) async fn for_caller(self) -> Result<Self> {
         // After an outage, the turn can come before the renewal. The caller could then lose the
         // guard during its first steps.
         self.entry.session_ref.wait_for_renewal().await?;
         self.entry.mark_holder();
         self.entry.hold_for_caller()?;
-        self.stop.is_direct = true;
         Ok(self)
     }
 
@@ -114,11 +111,10 @@ impl LockGuard {
 
     /// Creates the guard that a `RoleLoop` passes to the user's work closure. Dropping this guard
     /// releases nothing.
-    pub(super) fn for_work(entry: WaitQueueEntry, stop: &StopSignal) -> Self {
+    pub(super) fn for_work(entry: WaitQueueEntry) -> Self {
         Self {
             store: entry.fenced_store(),
             entry,
-            stop: StopRequest { signal: Some(stop.clone()), is_direct: false },
             granted_at: None,
             owner: EntryOwner::Loop { progress: None },
         }
@@ -126,20 +122,11 @@ impl LockGuard {
 
     /// Returns a second guard for the same entry, of the kind that [`for_work`](Self::for_work)
     /// creates. Its reports of progress keep `promise`.
-    pub(super) fn share(&self, stop: &StopSignal, promise: Option<&ProgressPromise>) -> Self {
-        let mut guard = Self::for_work(self.entry.clone(), stop);
+    pub(super) fn share(&self, promise: Option<&ProgressPromise>) -> Self {
+        let mut guard = Self::for_work(self.entry.clone());
         let progress = promise.map(|promise| promise.reporter().clone());
         guard.owner = EntryOwner::Loop { progress };
         guard
-    }
-
-    /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, if the guard has one.
-    pub(super) fn stop(&self) -> Option<&StopSignal> {
-        self.stop.signal.as_ref()
-    }
-
-    pub(super) fn set_stop(&mut self, stop: &StopSignal) {
-        self.stop.signal = Some(stop.clone());
     }
 
     /// Runs `work`. Fails if the guard is lost before `work` has completed.
@@ -205,7 +192,8 @@ impl LockGuard {
     ///
     /// A guard that is acquired through a fenced handle has both fences, and is lost when either
     /// is. After the outer guard is lost, the inner lock comes free within its TTL, even if its
-    /// holder hangs. Up to 16 guards can be nested this way.
+    /// holder hangs. Up to 16 guards can be nested this way. Inner guards, jobs and
+    /// [loops](crate::role::RoleLoop#nested-loops) are asked to stop together with this guard.
     ///
     /// A fenced transaction costs a log entry even if it only reads. It fails with
     /// [`is_invalid`](crate::Error::is_invalid) if it is `serializable`. So does a transaction that
@@ -265,18 +253,19 @@ impl LockGuard {
     ///
     /// The work of a [`RoleLoop`](crate::role::RoleLoop) still holds its role during the
     /// [`grace`](crate::role::RoleLoop::grace) period, so it can save its state. Any other guard is
-    /// asked to stop when its replica stops, after the roles and tasks have ended.
+    /// asked to stop when its replica stops, after the roles and tasks have ended. A guard that was
+    /// acquired through a [fenced handle](Self::store) also sees the stop of that handle's work.
     ///
     /// The work of a loop is also asked to stop if its session cannot be renewed, when an eighth of
     /// the TTL is left. It can then clean up elsewhere, but its writes to the store will probably
     /// fail.
     pub fn is_stopping(&self) -> bool {
-        self.stop.is_raised(&self.store) || self.is_lost()
+        self.entry.is_asked_to_stop() || self.is_lost()
     }
 
     /// Waits until the holder [should finish](Self::is_stopping).
     pub fn stopping(&self) -> Notice {
-        self.stop.raised_or(&self.store, self.lost())
+        self.entry.stopping(self.lost())
     }
 
     /// Reports that the work is not stuck, to a loop with a `progress_timeout`.
@@ -298,7 +287,7 @@ impl LockGuard {
     /// See [`release`](Self::release).
     pub(super) async fn leave(mut self, context: &CallContext) -> Result<bool> {
         self.count_end();
-        let leave = self.entry.leave(context);
+        let leave = self.entry.leave(EndCause::Released, context);
         let _cleanup = match &mut self.owner {
             EntryOwner::Guard { cleanup } => cleanup.take(),
             EntryOwner::Loop { .. } => None,

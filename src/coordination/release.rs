@@ -12,6 +12,10 @@ use crate::api::{IntoOps, Op, TxnResponse};
 ///
 /// If the request is dropped or fails, the lock is released in the background.
 ///
+/// In the work of [`hold`](crate::lock::Lock::hold), a release says that the work is finished: it
+/// never runs again, even if it was asked to stop. Lasting work saves its state through
+/// [`LockGuard::store`] instead, and leaves the release to its loop.
+///
 /// # Errors
 ///
 /// The errors of [`Put`](crate::kv::Put) that do not concern keys.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::Fence;
 use crate::api::call::run_after;
-use crate::api::{SessionHold, WaiterKey, check_guards_allowed};
+use crate::api::{SessionHold, StopSource, WaiterKey, check_guards_allowed};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, Result};
@@ -52,8 +52,11 @@ enum KeyStage {
 /// Why a key is no longer held.
 #[derive(Clone, Debug)]
 pub(crate) enum EndCause {
-    /// The holder has released the key, or has ended its claim.
+    /// The holder has released the key, or has ended its claim. Its last writes may have committed.
     Released,
+    /// The holder has given up the key without finishing: a leader has resigned, or the writes of a
+    /// release were rejected.
+    Resigned,
     /// The guard or the job was dropped, or this process needs the key no longer.
     Abandoned,
     WorkDropped,
@@ -86,10 +89,11 @@ impl Fence {
         }
     }
 
-    /// Makes the key keep its session open, because a direct call returns it to its caller.
+    /// Makes the key keep its session open and see the stop of its backend, for a direct call.
     ///
     /// Fails if the session has ended, or if the guards of the backend were asked to finish.
     pub(crate) fn hold_for_caller(&self) -> Result<()> {
+        self.set_stop(StopSource::Backend);
         self.set_hold(&mut self.life.lock(), HoldKind::Guard);
         // Check after the hold is counted. A concurrent stop or close then either sees the hold, or
         // is seen here.
@@ -200,15 +204,15 @@ impl Fence {
         }
     }
 
-    /// Records that a release came too late: the cluster no longer had the key.
-    pub(crate) fn on_release_too_late(&self) {
-        let cause = self.cause_of_absence();
+    /// Replaces the cause of a release, because its response shows another one.
+    pub(crate) fn correct_cause(&self, cause: EndCause) {
         if let KeyStage::Lost(first) | KeyStage::Leaving(first) = &mut self.life.lock().stage {
             *first = cause;
         }
     }
 
-    pub(super) fn cause_of_absence(&self) -> EndCause {
+    /// Returns the cause for a key that the cluster no longer has.
+    pub(crate) fn cause_of_absence(&self) -> EndCause {
         if self.session_ref.is_lost() { EndCause::SessionEnded } else { EndCause::KeyGone }
     }
 

@@ -7,12 +7,11 @@ use bytes::Bytes;
 
 use super::wait_for_event;
 use crate::api::call::{Call, CallContext, SET_LONGER_TIMEOUT};
-use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store, run_fenced};
+use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store, run_fenced, run_unless};
 use crate::base::ids::Revision;
 use crate::coordination::acquire::Acquire;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::name::ObjectName;
-use crate::coordination::role::run_unless;
 use crate::coordination::session_source::{SessionKind, SessionSource, repeat_after_timeout};
 use crate::coordination::wait_queue::{
     EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueEntry, entry_suffix,

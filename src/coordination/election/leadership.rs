@@ -6,9 +6,11 @@ use std::sync::Arc;
 use crate::api::call::{Call, Notice};
 use crate::api::response::PutResponse;
 use crate::api::retry::LoopMonitor;
-use crate::api::{EntryRole, IntoBytes, RegisteredLeadership, Session, register_leadership};
+use crate::api::{
+    EndCause, EntryRole, IntoBytes, RegisteredLeadership, Session, StopCause, register_leadership,
+    run_unless,
+};
 use crate::coordination::guard::LockGuard;
-use crate::coordination::role::{StopCause, run_unless};
 use crate::coordination::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind};
 
@@ -106,7 +108,9 @@ impl Leadership {
     /// pending call is dropped, the candidate resigns in the background.
     pub fn resign(&self) -> Call<bool> {
         let entry = self.guard.entry().clone();
-        Call::new(&self.queue.store, async move |context| entry.leave(&context).await)
+        Call::new(&self.queue.store, async move |context| {
+            entry.leave(EndCause::Resigned, &context).await
+        })
     }
 
     /// Waits until the next candidate has a higher priority, or the leadership is lost.
@@ -115,7 +119,6 @@ impl Leadership {
     /// [`lead`](super::Election::lead) is then [stopping](LockGuard::is_stopping), so it runs again
     /// in a later term even if it returns `Ok`.
     pub fn outranked(&self) -> Notice {
-        let stop = self.guard.stop().cloned();
         let entry = self.guard.entry().clone();
         let priority = self.priority;
         Notice::new(&self.queue.store, async move {
@@ -130,7 +133,7 @@ impl Leadership {
             // Complete after an error that ends loops too. The leader could no longer detect a
             // candidate with a higher priority, so it must stop.
             let _ = run_unless(entry.lost(), outranked).await;
-            if let Some(stop) = stop.filter(|_| !entry.is_lost()) {
+            if let Some(stop) = entry.stop_signal().filter(|_| !entry.is_lost()) {
                 stop.raise(StopCause::Outranked);
             }
         })

@@ -39,7 +39,6 @@ pub use self::leadership::Leadership;
 pub use self::observe::{Observed, Observer};
 use super::acquire::Acquire;
 use super::guard::LockGuard;
-use super::role::run_unless;
 use super::session_source::{SessionKind, SessionOptions, SessionSource};
 use super::wait_queue::{
     ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Sharing, WaitQueue,
@@ -50,7 +49,7 @@ use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
     EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, SessionRef, Store, Turn,
-    decode_text, is_leader, wait_while_lagging,
+    decode_text, is_leader, run_unless, wait_while_lagging,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 
 use super::{Election, Leadership};
 use crate::api::call::{BackgroundTask, CallContext};
-use crate::api::{IntoBytes, SessionRef};
+use crate::api::{IntoBytes, SessionRef, StopSource};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{HolderOptions, RoleLoop, Tenure, TenureError, keep_role};
 use crate::coordination::wait_queue::WaitQueue;
@@ -85,8 +85,8 @@ impl Election {
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
         let queue = WaitQueue::new(&self.store, &self.name)?;
-        let mut guard = self.win_tenure(&queue, &tenure.session_ref, value).await?;
-        guard.set_stop(&tenure.stop);
+        let guard = self.win_tenure(&queue, &tenure.session_ref, value).await?;
+        guard.entry().set_stop(StopSource::Loop(tenure.stop.clone()));
         let leadership = Leadership::new(guard, queue.clone(), self.priority);
         // This check asks the work to stop. It runs in the background, because the work may block
         // the task of the loop.

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::{Group, register};
 use crate::api::call::CallContext;
 use crate::api::retry::Retry;
-use crate::api::{Compare, IntoBytes, Op, map_missing_lease};
+use crate::api::{Compare, IntoBytes, Op, map_missing_lease, run_unless};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
 use crate::coordination::guard::LockGuard;
-use crate::coordination::role::{Tenure, run_unless};
+use crate::coordination::role::Tenure;
 use crate::coordination::wait_queue::EnterOptions;
 use crate::error::{ErrorKind, Result};
 

@@ -115,9 +115,11 @@ impl Lock {
         F: AsyncFn(LockGuard) -> Result<T, E> + Clone,
     {
         let lock = self.clone();
-        keep_role(&self.store, "lock", &self.name, HolderOptions(PhantomData), move |tenure| {
+        let options = HolderOptions(PhantomData);
+        let role = keep_role(&self.store, "lock", &self.name, options, move |tenure| {
             lock.clone().hold_once(tenure, work.clone())
-        })
+        });
+        role.allow_last_run()
     }
 
     async fn hold_once<T, E>(

@@ -19,14 +19,14 @@ use tracing::{Dispatch, Span, dispatcher};
 
 use super::job::Job;
 use super::{Queue, WorkerOptions};
-use crate::api::Store;
 use crate::api::retry::pause;
+use crate::api::{Store, run_unless};
 use crate::base::application_code::contain_panic;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::channel::{self, Sender};
 use crate::base::sync::{Mutex, oneshot, thread};
 use crate::base::waker_set::WakerSet;
-use crate::coordination::role::{RoleLoop, panic_failure, run_unless};
+use crate::coordination::role::{RoleLoop, panic_failure};
 use crate::error::{Error, Result};
 
 /// How long a job is postponed while an earlier closure of its series has not returned.

@@ -124,7 +124,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     async fn claim_first(&self, consumer: &Consumer) -> Result<Option<Job<T>>> {
         loop {
             let mut batch = consumer.claim(Vec::new(), 1).await?;
-            if let Some(job) = batch.jobs.pop().and_then(|job| job.decode(self, None)) {
+            if let Some(job) = batch.jobs.pop().and_then(|job| job.decode(self)) {
                 job.claim.hold_for_caller().inspect_err(|_| job.claim.release_in_background())?;
                 return Ok(Some(job));
             }

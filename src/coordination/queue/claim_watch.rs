@@ -15,11 +15,10 @@ use bytes::Bytes;
 
 use crate::api::call::BackgroundTask;
 use crate::api::retry::{is_fatal, pause};
-use crate::api::{Fence, Store};
+use crate::api::{Fence, Store, run_unless};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
-use crate::coordination::role::run_unless;
 use crate::error::{ErrorKind, Result};
 use crate::requests::{Lookup, Request};
 use crate::state_machine::lease::LeaseFilter;

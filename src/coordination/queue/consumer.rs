@@ -20,7 +20,7 @@ use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
 use crate::base::ids::LeaseId;
 use crate::base::sync::Mutex;
-use crate::coordination::role::{StopSignal, panic_failure};
+use crate::coordination::role::panic_failure;
 use crate::error::{Result, WriteOutcome};
 use crate::requests::{Lookup, Request, Response};
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck};
@@ -196,11 +196,7 @@ impl Consumer {
 
 impl ReceivedJob {
     /// Decodes the job. If that fails, counts a failed attempt and returns `None`.
-    pub(super) fn decode<T: ?Sized>(
-        self,
-        queue: &Queue<T>,
-        stop: Option<StopSignal>,
-    ) -> Option<Job<T>> {
+    pub(super) fn decode<T: ?Sized>(self, queue: &Queue<T>) -> Option<Job<T>> {
         let Self { claim, claimed } = self;
         let decode = AssertUnwindSafe(|| -> Result<_> {
             let (metadata, value) = metadata::split(claimed.value.value(), claimed.metadata_bytes)?;
@@ -208,7 +204,7 @@ impl ReceivedJob {
         });
         let reason = match catch_unwind(decode) {
             Ok(Ok((value, metadata))) => {
-                return Some(Job::new(value, metadata, claim, &claimed, stop));
+                return Some(Job::new(value, metadata, claim, &claimed));
             }
             Ok(Err(error)) => error.to_string(),
             Err(panic) => panic_failure(&*panic),

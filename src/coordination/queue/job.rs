@@ -20,7 +20,6 @@ use crate::api::{
 use crate::base::ids::Revision;
 use crate::base::sync::OnceLock;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use crate::coordination::role::{StopRequest, StopSignal};
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::Command;
 use crate::state_machine::queue::{
@@ -69,7 +68,6 @@ pub struct Job<T: ?Sized = [u8]> {
     ordering_key: Option<Bytes>,
     metadata: JobMetadata,
     pub(super) claim: Arc<HeldClaim>,
-    stop: StopRequest,
 }
 
 impl Job {
@@ -101,7 +99,6 @@ impl<T: ?Sized> Job<T> {
         metadata: JobMetadata,
         claim: Arc<HeldClaim>,
         claimed: &ClaimedJob,
-        stop: Option<StopSignal>,
     ) -> Self {
         Self {
             value,
@@ -109,7 +106,6 @@ impl<T: ?Sized> Job<T> {
             ordering_key: claimed.ordering_key.clone(),
             metadata,
             claim,
-            stop: StopRequest { is_direct: stop.is_none(), signal: stop },
         }
     }
 
@@ -190,12 +186,12 @@ impl<T: ?Sized> Job<T> {
     /// Work that ends early must [`release`](Self::release) the job. Returning `Ok` without a
     /// release acknowledges the job, and returning an error costs an attempt.
     pub fn is_stopping(&self) -> bool {
-        self.stop.is_raised(&self.claim.fence.store) || self.is_lost()
+        self.claim.fence.is_asked_to_stop() || self.is_lost()
     }
 
     /// Waits until the work [should end](Self::is_stopping).
     pub fn stopping(&self) -> Notice {
-        self.stop.raised_or(self.store(), self.lost())
+        self.claim.fence.stopping(self.lost())
     }
 
     /// Deletes the job, because it is done: see [`Ack`].

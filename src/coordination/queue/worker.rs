@@ -21,7 +21,7 @@ use super::job::{HeldClaim, Job};
 use super::registration::register;
 use super::supply::{JobSupply, PendingAck};
 use crate::api::call::CallContext;
-use crate::api::{ReservedKind, run_fenced};
+use crate::api::{ReservedKind, StopSource, run_fenced};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSlot;
 use crate::coordination::name::ObjectName;
@@ -251,7 +251,8 @@ impl<T: ?Sized> Worker<T> {
                     tenure.fail(error).map(|()| Vec::new())
                 })?;
                 for job in received {
-                    let Some(job) = job.decode(queue, Some(tenure.stop.clone())) else { continue };
+                    job.claim.fence.set_stop(StopSource::Loop(tenure.stop.clone()));
+                    let Some(job) = job.decode(queue) else { continue };
                     running.push(self.run_job(UnstartedJob::new(job), new_work()));
                 }
             }
@@ -295,7 +296,7 @@ impl<T: ?Sized> Worker<T> {
         unstarted: UnstartedJob<T>,
         work: impl AsyncFnOnce(Job<T>) -> Result<(), E>,
     ) -> Option<PendingAck> {
-        if self.tenure.stop.is_raised() {
+        if unstarted.held.claim.fence.is_asked_to_stop() {
             return None;
         }
         let UnstartedJob { mut held, job } = unstarted;

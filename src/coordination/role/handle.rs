@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use super::{RoleLog, RoleOptions, StopCause, StopSignal};
+use super::{RoleLog, RoleOptions};
 use crate::api::call::{Notice, PollMonitor};
 use crate::api::retry::{LoopErrors, LoopMonitor};
-use crate::api::{SessionRef, Store};
+use crate::api::{EndCause, SessionRef, StopCause, StopSignal, Store};
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
@@ -269,6 +269,12 @@ impl RoleControl {
     /// Returns whether the work has released the role, and so no longer needs its session.
     pub(super) fn has_work_released(&self) -> bool {
         self.state.lock().held.as_ref().is_some_and(HeldRole::is_released)
+    }
+
+    /// Returns whether the work has released the role in a way that may have committed its result.
+    pub(super) fn has_work_finished(&self) -> bool {
+        let entry = self.state.lock().held.as_ref().and_then(|held| held.entry.clone());
+        entry.is_some_and(|entry| matches!(entry.end_cause(), Some(EndCause::Released)))
     }
 
     /// Returns the status, and the role if it is held.

@@ -69,6 +69,10 @@ impl RoleLog {
         self.log(|name| tracing::warn!(name, error, "work has failed while it was stopping"));
     }
 
+    pub(super) fn failed_after_release(&self, error: &str) {
+        self.log(|name| tracing::warn!(name, error, "work has failed after its release"));
+    }
+
     pub(in crate::coordination) fn dropped_work(&self, grace: Duration) {
         self.log(|name| tracing::warn!(name, ?grace, "dropping work that has not stopped"));
     }

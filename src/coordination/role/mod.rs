@@ -16,14 +16,12 @@
 //! |---|---|
 //! | `tenure.rs` | the loop, and what it does after each way in which a tenure can end |
 //! | `handle.rs` | what the loop shares with other tasks |
-//! | `stop.rs` | the signal that asks work to stop |
 //! | `watchdog.rs` | gives up the role of work that has stalled |
 //! | `work.rs` | the panics and the errors of the work |
 //! | `log.rs` | the events, and the numbers for the alarms and the metrics |
 
 mod handle;
 mod log;
-mod stop;
 mod tenure;
 #[cfg(test)]
 mod tests;
@@ -43,13 +41,12 @@ use futures_util::FutureExt;
 pub(super) use self::handle::{EndOnDrop, RoleControl};
 pub use self::handle::{RoleHandle, RoleStatus};
 pub(super) use self::log::RoleLog;
-pub(super) use self::stop::{StopCause, StopRequest, StopSignal, run_unless};
 use self::tenure::run_tenures;
 pub(super) use self::tenure::{Tenure, TenureError};
 pub(super) use self::watchdog::{ProgressPromise, ProgressReporter};
 pub(super) use self::work::{Contained, WorkFailure, panic_failure};
 use crate::api::Store;
-use crate::api::call::{PollMonitor, polled_after_completion};
+use crate::api::call::{Notice, PollMonitor, polled_after_completion};
 use crate::coordination::name::ObjectName;
 use crate::error::Error;
 
@@ -122,7 +119,18 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// The work owns the guard that it receives, and can pass it to other tasks. That guard does not
 /// keep the role, and dropping it does not release the role. Work that releases it, or resigns,
-/// continues without the role, even if the session is lost. Its result counts as usual.
+/// continues without the role, even if the session is lost. Only a stop of the loop drops it then.
+/// Work of `hold` that has [released](crate::lock::LockGuard::release) its lock never runs again.
+///
+/// # Nested loops
+///
+/// A loop that is made through the [fenced handle](crate::lock::LockGuard::store) of a guard or a
+/// job stops when that guard or job is asked to stop, as with [`until`](Self::until). So a leader
+/// can simply await `leader.store().queue("pay").work(..)`.
+///
+/// `hold` is the exception, because stopping work may need a lock for its last write. It still
+/// waits for the lock and runs its work, which sees the stop. It then returns the result of that
+/// run, or [`Lost`](crate::ErrorKind::Lost), instead of running the work again.
 ///
 /// # Work that blocks
 ///
@@ -147,6 +155,9 @@ pub struct RoleLoop<F, O = ()> {
     control: Arc<RoleControl>,
     /// `None` after the loop has completed.
     tenures: Option<Pin<Box<F>>>,
+    /// This is no part of `tenures`, because nested loops are close to the compiler's limit on the
+    /// depth of a future.
+    outer_stop: Notice,
     /// The options that only this kind of role has. They are shared with `tenures` too.
     pub(super) own_options: O,
 }
@@ -161,6 +172,7 @@ struct RoleOptions {
     ends_on_crash: bool,
     /// See [`RoleLoop::bridge_losses`].
     bridges_losses: bool,
+    outer_stop: OuterStop,
     /// The choice of the caller, which overrides `default_on_failure`.
     on_failure: Option<OnFailure>,
     default_on_failure: OnFailure,
@@ -193,6 +205,10 @@ pub enum OnFailure {
     /// The log shows the error as `{:#}` formats it, which includes the causes of an
     /// `anyhow::Error`. Three failures within five minutes are an
     /// [alarm](crate::alarm::AlarmKind::RoleFailing).
+    ///
+    /// If the work of `hold` fails after it has released its lock, the loop logs the failure and
+    /// returns `None`, because another run would repeat the writes of the release. The work is
+    /// retried only if those writes are known to have had no effect.
     Retry,
     /// The loop returns the error, whatever its kind is, or continues the panic.
     ///
@@ -219,6 +235,15 @@ pub(super) enum OverdueAction {
     AwaitTenure,
 }
 
+/// What it means for a loop that the work which has made it, through a fenced handle, must stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OuterStop {
+    StopsLoop,
+    /// The loop still acquires its role, but the next end of its work is final. Returning without a
+    /// run would let the outer work take its task for done.
+    AllowsLastRun,
+}
+
 impl Default for RoleOptions {
     fn default() -> Self {
         Self {
@@ -228,6 +253,7 @@ impl Default for RoleOptions {
             progress_timeout: None,
             ends_on_crash: false,
             bridges_losses: false,
+            outer_stop: OuterStop::StopsLoop,
             on_failure: None,
             default_on_failure: OnFailure::End,
             overdue: OverdueAction::DropTenure,
@@ -263,7 +289,18 @@ where
     let polls = PollMonitor::new(store, kind, name, &name.directory().unwrap_or_default());
     let control = Arc::new(RoleControl::new(store, log.name.to_string(), polls));
     let tenures = run_tenures(EndOnDrop(Arc::clone(&control)), log, serve);
-    RoleLoop { control, tenures: Some(Box::pin(tenures)), own_options }
+    let outer_stop = follow_outer_stop(Arc::clone(&control));
+    RoleLoop { control, tenures: Some(Box::pin(tenures)), outer_stop, own_options }
+}
+
+/// Stops the loop when the work that has made it is asked to stop.
+fn follow_outer_stop(control: Arc<RoleControl>) -> Notice {
+    Notice::new(&control.store.clone(), async move {
+        if control.options().outer_stop == OuterStop::StopsLoop {
+            control.store.work_stopping().await;
+            control.stop();
+        }
+    })
 }
 
 impl<F, O, T, E> RoleLoop<F, O>
@@ -273,6 +310,12 @@ where
 {
     pub(super) fn when_overdue(self, action: OverdueAction) -> Self {
         self.control.change_options(|options| options.overdue = action);
+        self
+    }
+
+    /// Lets stopping work run this loop once, through its fenced handle.
+    pub(super) fn allow_last_run(self) -> Self {
+        self.control.change_options(|options| options.outer_stop = OuterStop::AllowsLastRun);
         self
     }
 
@@ -318,10 +361,10 @@ where
         self,
         stop: S,
     ) -> RoleLoop<impl Future<Output = Result<T, E>> + use<F, O, T, E, S>, O> {
-        let Self { control, tenures, own_options } = self;
+        let Self { control, tenures, outer_stop, own_options } = self;
         let tenures =
             tenures.map(|tenures| Box::pin(run_and_stop(tenures, stop, Arc::clone(&control))));
-        RoleLoop { control, tenures, own_options }
+        RoleLoop { control, tenures, outer_stop, own_options }
     }
 
     /// Sets how long the work can continue after it was asked to stop. The default is 5 s.
@@ -470,10 +513,14 @@ where
     type Output = Result<T, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { control, tenures: Some(tenures), .. } = &mut *self else {
+        let Self { control, tenures: Some(tenures), outer_stop, .. } = &mut *self else {
             return Poll::Ready(Err(polled_after_completion().into()));
         };
-        let result = ready!(control.polls.poll(context, |context| tenures.as_mut().poll(context)));
+        let result = ready!(control.polls.poll(context, |context| {
+            // The loop learns the result through its stop signal.
+            let _ = Pin::new(&mut *outer_stop).poll(context);
+            tenures.as_mut().poll(context)
+        }));
         self.tenures = None;
         Poll::Ready(result)
     }

@@ -14,13 +14,10 @@ use futures_util::future::{BoxFuture, Either, select};
 
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
 use super::watchdog::{ProgressPromise, Watchdog, suspend_after_loss};
-use super::{
-    Contained, OnFailure, OverdueAction, RoleLog, RoleOptions, StopCause, StopSignal, WorkFailure,
-    run_unless,
-};
+use super::{Contained, OnFailure, OuterStop, OverdueAction, RoleLog, RoleOptions, WorkFailure};
 use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, contact_lost, has_lost_contact, is_fatal, pause};
-use crate::api::{Session, SessionRef, Store};
+use crate::api::{Session, SessionRef, StopCause, StopSignal, StopSource, Store, run_unless};
 use crate::base::time::timeouts;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
@@ -29,7 +26,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// scheduling delays would count as stalls.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How often a loop without a session checks whether the release by its work has failed.
+/// How often a loop checks whether the release by its work has failed.
 const RELEASE_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 /// One pass of the loop: a session with which a role is acquired and held.
@@ -61,6 +58,9 @@ impl Tenure {
     /// lasts.
     pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
         let entry = guard.map(|guard| guard.entry().clone());
+        if let Some(entry) = &entry {
+            entry.set_stop(StopSource::Loop(self.stop.clone()));
+        }
         let session_ref = self.session_ref.clone();
         let since = self.control.store.now();
         self.control.begin_role(HeldRole { session_ref, entry, since, log: self.log.clone() });
@@ -75,7 +75,7 @@ impl Tenure {
         self.begin(Some(guard));
         let _warning = self.stop_before_expiry();
         let promise = self.promise_progress();
-        let own_guard = guard.share(&self.stop, promise.as_ref());
+        let own_guard = guard.share(promise.as_ref());
         let work = Some(async move { work(own_guard).await });
         // Keep the work out of this future, which the application may have on its stack.
         let mut work = Box::pin(work);
@@ -120,9 +120,64 @@ impl Tenure {
         async move {
             stop.grace_started().await;
             if control.has_gained() {
-                // The pause fails only if the backend has ended, and the role is lost then.
-                let _ = pause(&control.store, grace).await;
+                wait_out_grace(&control, grace).await;
             }
+        }
+    }
+}
+
+/// Waits for the grace period of work that was asked to stop.
+///
+/// Work that has released its role is in the way of no other process, so only a stop of the whole
+/// loop limits its time.
+fn wait_out_grace(control: &RoleControl, grace: Duration) -> BoxFuture<'_, ()> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        let loop_overdue = async {
+            control.loop_stop.raised().await;
+            pause(&control.store, grace).await
+        };
+        let role_overdue = async {
+            pause(&control.store, grace).await?;
+            wait_while_released(control).await
+        };
+        // A pause fails only if the backend has ended, and the role is lost then.
+        let _ = run_unless(loop_overdue, role_overdue).await;
+    })
+}
+
+/// Waits while the work has released its role. Fails if the backend ends.
+async fn wait_while_released(control: &RoleControl) -> Result<()> {
+    // Check repeatedly, because a pending release can still find that the role was lost.
+    while control.has_work_released() {
+        pause(&control.store, RELEASE_CHECK_PAUSE).await?;
+    }
+    Ok(())
+}
+
+/// What keeps a loop from running its work again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LastRun {
+    /// The loop was stopped.
+    Stopped,
+    /// The work has released its lock, which may have committed writes.
+    Released,
+    /// The work that has made the loop is stopping, and waits for the result.
+    OuterStop,
+}
+
+impl LastRun {
+    /// Returns why the tenure that is ending is the last one, even without a stop of the loop.
+    fn of(control: &RoleControl) -> Option<Self> {
+        let is_last_for_outer = || {
+            control.options().outer_stop == OuterStop::AllowsLastRun
+                && control.has_gained()
+                && control.store.is_work_stopping()
+        };
+        if is_last_for_outer() {
+            Some(Self::OuterStop)
+        } else {
+            control.has_work_finished().then_some(Self::Released)
         }
     }
 }
@@ -179,6 +234,7 @@ where
         let has_session = opened.as_ref().is_ok_and(|session| !session.is_lost());
         let has_lost_role = control.has_gained() && matches!(end, TenureEnd::Failed(_));
         let has_released = control.has_work_released();
+        let last_run = LastRun::of(control);
         let held_for = control.end_role(&end.reason());
 
         let mut on_failure = options.on_failure.unwrap_or(options.default_on_failure);
@@ -190,7 +246,7 @@ where
             on_failure = OnFailure::Retry;
         }
         // Decide first, so that the status shows an error while the session is still closing.
-        let next = decide_after(end, on_failure, control, &log, &mut retry);
+        let next = decide_after(end, on_failure, last_run, control, &log, &mut retry);
         if let Ok(session) = opened {
             if options.bridges_losses && has_lost_role && next.is_continue() {
                 session.orphan();
@@ -267,11 +323,10 @@ fn session_lost<'a>(control: &'a RoleControl, session_ref: &'a SessionRef) -> Bo
     // The box keeps the code out of the host's crate.
     Box::pin(async move {
         let Err(lost) = session_ref.run(pending::<Result<Infallible>>()).await;
-        // Check repeatedly, because a pending release can still find that the role was lost.
-        while lost.kind() == ErrorKind::Lost && control.has_work_released() {
-            if let Err(ended) = pause(&control.store, RELEASE_CHECK_PAUSE).await {
-                return ended;
-            }
+        if lost.kind() == ErrorKind::Lost
+            && let Err(ended) = wait_while_released(control).await
+        {
+            return ended;
         }
         lost
     })
@@ -317,12 +372,13 @@ fn describe_failure<E: Display>(failure: &WorkFailure<E>) -> String {
 fn decide_after<T: Default, E: From<Error> + Display>(
     end: TenureEnd<T, E>,
     on_failure: OnFailure,
+    last_run: Option<LastRun>,
     control: &RoleControl,
     log: &RoleLog,
     retry: &mut Retry,
 ) -> ControlFlow<Result<T, WorkFailure<E>>> {
     let fail = |error: Error| ControlFlow::Break(Err(WorkFailure::Error(error.into())));
-    let is_stopped = control.loop_stop.is_raised();
+    let last_run = if control.loop_stop.is_raised() { Some(LastRun::Stopped) } else { last_run };
     let mut returned = None;
     let error = match end {
         TenureEnd::Finished(value) => return ControlFlow::Break(Ok(value)),
@@ -336,12 +392,16 @@ fn decide_after<T: Default, E: From<Error> + Display>(
                 return ControlFlow::Break(Err(failure));
             }
             let text = describe_failure(&failure);
-            if is_stopped {
-                log.failed_to_stop(&text);
-                return ControlFlow::Break(Ok(T::default()));
+            match last_run {
+                Some(LastRun::OuterStop) => return ControlFlow::Break(Err(failure)),
+                Some(LastRun::Stopped) => log.failed_to_stop(&text),
+                Some(LastRun::Released) => log.failed_after_release(&text),
+                None => {
+                    log.count_failure();
+                    return retry.continue_after(&text).map_or_else(fail, ControlFlow::Continue);
+                }
             }
-            log.count_failure();
-            return retry.continue_after(&text).map_or_else(fail, ControlFlow::Continue);
+            return ControlFlow::Break(Ok(T::default()));
         }
     };
     let error = control.take_tenure_error().or(error);
@@ -350,11 +410,24 @@ fn decide_after<T: Default, E: From<Error> + Display>(
     }
     // A host that stops a loop may close its node before the loop has seen the stop.
     let must_report = |error: &Error| is_fatal(error.kind()) && error.kind() != ErrorKind::Closed;
-    if is_stopped && !error.as_ref().is_some_and(must_report) {
-        return ControlFlow::Break(Ok(returned.unwrap_or_default()));
+    match last_run {
+        Some(LastRun::Stopped) if !error.as_ref().is_some_and(must_report) => {
+            return ControlFlow::Break(Ok(returned.unwrap_or_default()));
+        }
+        Some(LastRun::Released | LastRun::OuterStop) => {
+            return match returned {
+                Some(value) => ControlFlow::Break(Ok(value)),
+                None => fail(error.unwrap_or_else(dropped_work_error)),
+            };
+        }
+        Some(LastRun::Stopped) | None => {}
     }
     let Some(error) = error else { return ControlFlow::Continue(()) };
     retry.check(error).map_or_else(fail, ControlFlow::Continue)
+}
+
+fn dropped_work_error() -> Error {
+    Error::new(ErrorKind::Lost, "the work was dropped, because its grace period has passed")
 }
 
 /// Releases the role by closing its session. Waits only while the cluster can respond.

@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::*;
 use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, poll_once, responding_node};
 use crate::api::tests::fake::{FakeMode, FakeNode};
+use crate::api::{StopCause, StopSignal};
 use crate::coordination::LockGuard;
 use crate::error::{ErrorKind, Result};
 use crate::mvcc::KeyRange;

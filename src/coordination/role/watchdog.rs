@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::{RoleLog, run_unless};
+use super::RoleLog;
 use crate::api::call::BackgroundTask;
 use crate::api::retry::pause;
-use crate::api::{SessionRef, Store};
+use crate::api::{SessionRef, Store, run_unless};
 use crate::base::latch::Latch;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;

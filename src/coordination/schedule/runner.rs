@@ -23,14 +23,14 @@ use super::{Schedules, StoredRecord, UndecodableRecord, all_records, declare, na
 use crate::api::call::{CallContext, PollMonitor, polled_after_completion};
 use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
-use crate::api::{KeyValue, ReservedKind, Store, run_fenced};
+use crate::api::{KeyValue, ReservedKind, Store, run_fenced, run_unless};
 use crate::base::codec::checksum;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::time::Instant;
 use crate::base::wall_clock::WallClock;
 use crate::coordination::queue::KeyCondition;
-use crate::coordination::role::{EndOnDrop, RoleControl, RoleHandle, run_unless};
+use crate::coordination::role::{EndOnDrop, RoleControl, RoleHandle};
 use crate::error::{Error, Result};
 
 /// The name of a runner in the log and in alarms.
@@ -105,12 +105,16 @@ impl ScheduleRunner {
                 run_fenced(&context.store, both).await?;
                 Ok(())
             };
-            run_unless(loop_stop.raised(), Box::pin(run)).await.unwrap_or(Ok(()))
+            let stop = run_unless(loop_stop.raised(), context.store.work_stopping());
+            run_unless(stop, Box::pin(run)).await.unwrap_or(Ok(()))
         };
         Self { store, control, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
     }
 
     /// Makes the runner return `Ok` as soon as `stop` completes. The output of `stop` is ignored.
+    ///
+    /// A runner that is made through a fenced handle also
+    /// [stops with its work](crate::role::RoleLoop#nested-loops).
     pub fn until<S: Future>(self, stop: S) -> ScheduleRunner<S> {
         let Self { store, control, steps, .. } = self;
         ScheduleRunner { store, control, steps, stop: Box::pin(stop) }

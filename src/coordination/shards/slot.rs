@@ -8,13 +8,11 @@ use futures_util::future::{AbortHandle, AbortRegistration, Abortable};
 
 use super::Shard;
 use crate::api::retry::Retry;
-use crate::api::{EndCause, Fence};
+use crate::api::{EndCause, Fence, StopCause, StopSignal, StopSource};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::coordination::guard::LockGuard;
-use crate::coordination::role::{
-    Contained, ProgressPromise, RoleLog, StopCause, StopSignal, Tenure,
-};
+use crate::coordination::role::{Contained, ProgressPromise, RoleLog, Tenure};
 use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Result;
 
@@ -59,7 +57,8 @@ impl ShardSlot {
         log: RoleLog,
     ) -> Self {
         let stop = StopSignal::default();
-        let guard = LockGuard::for_work(WaitQueueEntry::from_fence(fence), &stop);
+        fence.set_stop(StopSource::Loop(stop.clone()));
+        let guard = LockGuard::for_work(WaitQueueEntry::from_fence(fence));
         log.gained_shard(index, guard.token());
         Self { index, guard, stop, running: None, due: Some(now), started_at: now, retry, log }
     }
@@ -130,7 +129,7 @@ impl ShardSlot {
                 self.started_at = now;
                 self.retry.clear_obstacle();
                 let promise = tenure.promise_progress();
-                let guard = self.guard.share(&self.stop, promise.as_ref());
+                let guard = self.guard.share(promise.as_ref());
                 let shard = Shard { guard, index: self.index };
                 return SlotAction::Start(ShardRun { shard, abort, promise });
             }

@@ -23,7 +23,7 @@ use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::Pull;
 use crate::api::{
-    Compare, EndCause, Fence, KeyValue, Op, SessionRef, Store, Txn, map_missing_lease,
+    Compare, EndCause, Fence, KeyValue, Op, SessionRef, StopCause, Store, Txn, map_missing_lease,
     max_holder_puts, run_fenced,
 };
 use crate::base::ids::{LeaseId, Revision};
@@ -32,7 +32,7 @@ use crate::base::time::Instant;
 use crate::coordination::group::{newest_by_name, register};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::mirror::{DirectoryChange, DirectoryMirror};
-use crate::coordination::role::{RoleLog, StopCause, Tenure};
+use crate::coordination::role::{RoleLog, Tenure};
 use crate::coordination::wait_queue::EnterOptions;
 use crate::error::{ErrorKind, Result};
 

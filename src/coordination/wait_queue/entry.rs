@@ -11,7 +11,7 @@ use crate::api::{
     CreatedEntry, EndCause, Fence, KeyAge, KeyDeletion, Op, ReleaseTxn, SessionRef, Store,
     TxnResponse,
 };
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, Result, WriteOutcome};
 
 /// A key in a wait queue, and the writes with which it leaves.
 ///
@@ -60,7 +60,7 @@ impl WaitQueueEntry {
     /// Returns whether the holder has released the entry while it was held. A `RoleLoop` then does
     /// not treat the entry as lost.
     pub(in crate::coordination) fn is_released(&self) -> bool {
-        matches!(self.end_cause(), Some(EndCause::Released))
+        matches!(self.end_cause(), Some(EndCause::Released | EndCause::Resigned))
     }
 
     /// Ends the entry, because its work is dropped: see [`Fence::on_work_dropped`].
@@ -90,11 +90,11 @@ impl WaitQueueEntry {
     /// in the background.
     pub(in crate::coordination) fn leave<'a>(
         &self,
+        cause: EndCause,
         context: &'a CallContext,
     ) -> impl Future<Output = Result<bool>> + use<'a> {
         let seemed_held = !self.is_lost();
-        let cause = if seemed_held { EndCause::Released } else { EndCause::Abandoned };
-        let departure = self.begin_leaving(cause);
+        let departure = self.begin_leaving(if seemed_held { cause } else { EndCause::Abandoned });
         let entry = self.clone();
         async move {
             let Some(_departure) = departure else { return Ok(false) };
@@ -103,7 +103,7 @@ impl WaitQueueEntry {
             let was_held = entry.deletion().run(context, on_failure).await?;
             // A repeated release finds no key either, but that is no loss.
             if seemed_held && !was_held {
-                entry.on_release_too_late();
+                entry.correct_cause(entry.cause_of_absence());
             }
             Ok(was_held)
         }
@@ -123,12 +123,22 @@ impl WaitQueueEntry {
         let Some(_departure) = self.begin_leaving(cause) else {
             return txn.and_then(|_| Err(self.lost_error()));
         };
-        let txn = txn.inspect_err(|_| self.deletion().run_in_background())?;
-        match txn.run(self.deletion(), context).await {
-            // The entry was lost before the release, so a `RoleLoop` must run its work again.
-            Err(error) if error.kind() == ErrorKind::Lost => {
-                self.on_release_too_late();
+        let result = match txn {
+            Ok(txn) => txn.run(self.deletion(), context).await,
+            Err(error) => {
+                self.deletion().run_in_background();
+                Err(error)
+            }
+        };
+        match result {
+            Err(error) if self.is_released() && error.kind() == ErrorKind::Lost => {
+                // The entry was lost before the release, so a `RoleLoop` must run its work again.
+                self.correct_cause(self.cause_of_absence());
                 Err(self.lost_error())
+            }
+            Err(error) if self.is_released() && error.outcome() == WriteOutcome::NotApplied => {
+                self.correct_cause(EndCause::Resigned);
+                Err(error)
             }
             result => result,
         }

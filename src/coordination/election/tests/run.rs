@@ -3,7 +3,10 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::coordination::role::{OnFailure, StopSignal};
+use crate::api::call::CallContext;
+use crate::api::{StopSignal, StopSource};
+use crate::coordination::role::OnFailure;
+use crate::coordination::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The first pause between two campaigns.
@@ -111,9 +114,14 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
 fn a_priority_displaces_others_only_after_its_delay() {
     let (node, store) = responding_node();
     let session = store.session(PAUSE * 1000).wait().unwrap();
-    let mut leader = store.election("e").campaign("first").session(&session).wait().unwrap();
+    let queue = WaitQueue::new(&store, &store.election("e").name).unwrap();
+    let context = CallContext::new(store.clone());
+    let first = store.election("e");
+    let win = first.win(&queue, session.session_ref(), "first".into(), &context);
+    let guard = futures_executor::block_on(win).unwrap();
     // Work that has such a signal must be stopping as soon as it learns that it is outranked.
-    leader.guard.set_stop(&StopSignal::default());
+    guard.entry().set_stop(StopSource::Loop(StopSignal::default()));
+    let leader = Leadership::new(guard, queue, 0);
     let mut usual = store.election("e").campaign("usual").session(&session);
     let preferred = store.election("e").priority(1).preempt_delay(PAUSE * 10);
     let mut preferred = preferred.campaign("preferred").session(&session);

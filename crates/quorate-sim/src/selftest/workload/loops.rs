@@ -4,6 +4,7 @@
 //!   plan.rs       what the seed decides: the loops, their options and the troubles
 //!   instance.rs   one loop, which starts again only after its process has ended
 //!   roles.rs      the loops that write, and their work
+//!   nested.rs     the loops that the work of a role runs through its fenced handle
 //!   duty.rs       an election with one healthy candidate among broken ones
 //!   views.rs      the loops that read: watchers, observers and caches
 //!   witness.rs    checks that work is stopped in order
@@ -16,6 +17,7 @@
 
 mod duty;
 mod instance;
+mod nested;
 mod plan;
 mod progress;
 mod roles;

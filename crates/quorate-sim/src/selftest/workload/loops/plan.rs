@@ -35,6 +35,8 @@ pub(crate) struct LoopPlan {
     pub(super) preempt_delay: Duration,
     /// Whether the work of leaders and holders sometimes fails, panics or stalls.
     pub(super) has_broken_work: bool,
+    /// Whether leaders and holders run further loops through their fenced handles.
+    pub(super) has_nested_loops: bool,
     has_long_texts: bool,
     pub(super) has_overload: bool,
     pub(super) has_compactions: bool,
@@ -74,6 +76,7 @@ impl LoopPlan {
             filler: rng.chance(TROUBLE_RATE).then_some(filler),
             stays_full: rng.chance(600_000),
             preempt_delay: [0, 100, 1000].map(Duration::from_millis)[rng.position(3)],
+            has_nested_loops: rng.chance(500_000),
         }
     }
 

@@ -4,6 +4,8 @@ use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::future::try_join;
+
 use super::NAME;
 use super::duty::BrokenWork;
 use super::instance::HostedLoop;
@@ -160,7 +162,11 @@ impl TurnTaker {
                 return work.run().await;
             }
         }
-        self.hosted.until_stopping(WorkGuard::Key(guard), self.write_and_resign(guard)).await
+        let turn = self.hosted.until_stopping(WorkGuard::Key(guard), self.write_and_resign(guard));
+        if !workload.plan.has_nested_loops {
+            return turn.await;
+        }
+        try_join(turn, self.hosted.run_nested_loops(guard)).await.map(drop)
     }
 
     async fn write_and_resign(&self, guard: &LockGuard) -> Result<()> {

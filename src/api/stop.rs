@@ -1,4 +1,7 @@
 //! Two ways to end running work: a signal that asks it to stop, and dropping its future.
+//!
+//! The stop of some work belongs to its [`Fence`]. So every guard and every loop that is made
+//! through the fenced handle of that work sees the stop too.
 
 use std::future::{Future, pending, poll_fn};
 use std::pin::pin;
@@ -6,10 +9,11 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, select_all};
 
 use crate::api::call::{BackgroundTask, Notice};
 use crate::api::retry::pause;
-use crate::api::{SessionRef, Store, guards_stopping};
+use crate::api::{Fence, SessionRef, Store, guards_stopping};
 use crate::base::latch::Latch;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +21,7 @@ use crate::error::Error;
 
 /// Asks work to stop. All clones share the signal, and it is never reset.
 #[derive(Clone, Debug, Default)]
-pub(in crate::coordination) struct StopSignal(Arc<StopState>);
+pub(crate) struct StopSignal(Arc<StopState>);
 
 #[derive(Debug, Default)]
 struct StopState {
@@ -32,7 +36,7 @@ struct StopState {
 
 /// Why work is asked to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::coordination) enum StopCause {
+pub(crate) enum StopCause {
     Stop,
     Resignation,
     Outranked,
@@ -43,7 +47,7 @@ pub(in crate::coordination) enum StopCause {
 }
 
 impl StopCause {
-    pub(in crate::coordination) fn describe(self) -> &'static str {
+    pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Stop => "the loop was stopped",
             Self::Resignation => "the application has resigned",
@@ -59,7 +63,7 @@ impl StopSignal {
     /// Asks the work to stop, and starts its grace period.
     ///
     /// The caller must hold no lock: see [`Latch::set`].
-    pub(in crate::coordination) fn raise(&self, cause: StopCause) {
+    pub(crate) fn raise(&self, cause: StopCause) {
         self.ask(cause);
         self.0.grace_started.set();
     }
@@ -76,13 +80,13 @@ impl StopSignal {
     /// Asks the work to stop shortly before the session expires, so that it can clean up.
     ///
     /// The grace period does not start then, because a short one would drop the work while it may
-    /// still run. It starts at the deadline, in case a late renewal has saved the session. Each of
-    /// the two steps happens only if the work still `needs_session`.
-    pub(in crate::coordination) fn before_expiry(
+    /// still run. It starts at the deadline, in case a late renewal has saved the session. Nothing
+    /// happens unless the work still `needs_session`.
+    pub(crate) fn before_expiry(
         &self,
         store: &Store,
         session_ref: &SessionRef,
-        needs_session: impl Fn() -> bool + Send + 'static,
+        needs_session: impl FnOnce() -> bool + Send + 'static,
     ) -> BackgroundTask {
         let signal = self.clone();
         let session_ref = session_ref.clone();
@@ -95,9 +99,7 @@ impl StopSignal {
             if !session_ref.is_lost() && needs_session() {
                 signal.ask(StopCause::Expiry);
                 pause(&timers, until_deadline).await?;
-                if needs_session() {
-                    signal.raise(StopCause::Expiry);
-                }
+                signal.raise(StopCause::Expiry);
             }
             Ok::<_, Error>(())
         };
@@ -106,7 +108,7 @@ impl StopSignal {
     }
 
     /// Returns whether the work is asked to stop. If so, the signal counts as noticed.
-    pub(in crate::coordination) fn is_raised(&self) -> bool {
+    pub(crate) fn is_raised(&self) -> bool {
         let is_raised = self.0.asked.is_set();
         if is_raised {
             self.0.is_noticed.store(true, Ordering::SeqCst);
@@ -116,58 +118,106 @@ impl StopSignal {
 
     /// Returns whether [`is_raised`](Self::is_raised) or [`raised`](Self::raised) has reported the
     /// signal.
-    pub(super) fn is_noticed(&self) -> bool {
+    pub(crate) fn is_noticed(&self) -> bool {
         self.0.is_noticed.load(Ordering::SeqCst)
     }
 
-    pub(in crate::coordination) fn cause(&self) -> Option<StopCause> {
+    pub(crate) fn cause(&self) -> Option<StopCause> {
         *self.0.cause.lock()
     }
 
     /// Waits until the work is asked to stop. The signal then counts as noticed.
-    pub(in crate::coordination) async fn raised(&self) {
+    pub(crate) async fn raised(&self) {
         self.0.asked.wait().await;
         self.0.is_noticed.store(true, Ordering::SeqCst);
     }
 
     /// Waits until the grace period of the work starts.
-    pub(in crate::coordination) async fn grace_started(&self) {
+    pub(crate) async fn grace_started(&self) {
         self.0.grace_started.wait().await;
     }
 }
 
-/// What can ask the holder of a guard or of a job to finish.
-#[derive(Clone, Debug, Default)]
-pub(in crate::coordination) struct StopRequest {
-    /// The signal of the loop that supervises the holder's work, if there is one.
-    pub(in crate::coordination) signal: Option<StopSignal>,
-    /// Whether the holder comes from a direct call, and so must finish when its node stops.
-    pub(in crate::coordination) is_direct: bool,
+/// What asks the holder of a guard or of a job to finish.
+pub(crate) enum StopSource {
+    /// The signal of the loop that runs the holder's work.
+    Loop(StopSignal),
+    /// The holder comes from a direct call, and must finish when its node or client stops.
+    Backend,
 }
 
-impl StopRequest {
-    pub(in crate::coordination) fn is_raised(&self, store: &Store) -> bool {
-        self.signal.as_ref().is_some_and(StopSignal::is_raised)
-            || (self.is_direct && guards_stopping(store).is_set())
+impl Fence {
+    /// Sets what asks the holder to finish. Only the first call has an effect.
+    pub(crate) fn set_stop(&self, source: StopSource) {
+        self.stop.get_or_init(|| source);
     }
 
-    /// Waits until the holder is asked to finish, or until `lost` completes.
-    pub(in crate::coordination) fn raised_or(&self, store: &Store, lost: Notice) -> Notice {
-        let Self { signal, is_direct } = self.clone();
-        let handle = store.clone();
-        Notice::new(store, async move {
-            let signal = signal.unwrap_or_default();
-            let node_stop = async {
-                if is_direct { guards_stopping(&handle).wait().await } else { pending().await }
+    /// Returns the signal of the loop that runs the holder's work, if there is one.
+    pub(crate) fn stop_signal(&self) -> Option<&StopSignal> {
+        match self.stop.get()? {
+            StopSource::Loop(signal) => Some(signal),
+            StopSource::Backend => None,
+        }
+    }
+
+    /// Returns whether the holder of this fence or of an outer one is asked to finish.
+    ///
+    /// Each of those requests then counts as noticed, because the outer work may return for it.
+    pub(crate) fn is_asked_to_stop(&self) -> bool {
+        let is_outer_asked = self.outer().is_some_and(|outer| outer.is_asked_to_stop());
+        let is_asked = self.stop.get().is_some_and(|source| match source {
+            StopSource::Loop(signal) => signal.is_raised(),
+            StopSource::Backend => guards_stopping(&self.store).is_set(),
+        });
+        is_asked || is_outer_asked
+    }
+
+    /// Waits until the holder [is asked to stop](Self::is_asked_to_stop).
+    async fn asked_to_stop(&self) {
+        let fences = std::iter::successors(Some(self), |fence| fence.outer().map(Arc::as_ref));
+        let requests = Vec::from_iter(fences.filter_map(|fence| {
+            let latch = match fence.stop.get()? {
+                StopSource::Loop(signal) => &signal.0.asked,
+                StopSource::Backend => guards_stopping(&fence.store),
             };
-            // The result only says which of the three has happened.
-            let _ = run_unless(run_unless(signal.raised(), node_stop), lost).await;
+            Some(Box::pin(latch.wait()))
+        }));
+        if requests.is_empty() {
+            return pending().await;
+        }
+        select_all(requests).await;
+        let is_asked = self.is_asked_to_stop();
+        debug_assert!(is_asked, "a request to stop is never withdrawn");
+    }
+
+    /// Waits until the holder is asked to stop, or until `lost` completes.
+    pub(crate) fn stopping(self: &Arc<Self>, lost: Notice) -> Notice {
+        let fence = Arc::clone(self);
+        Notice::new(&self.store, async move {
+            // The result only says which of the two has happened.
+            let _ = run_unless(fence.asked_to_stop(), lost).await;
         })
     }
 }
 
+impl Store {
+    /// Returns whether this handle is fenced, and the work that it belongs to is asked to stop.
+    pub(crate) fn is_work_stopping(&self) -> bool {
+        self.scope().fence().is_some_and(|fence| fence.is_asked_to_stop())
+    }
+
+    /// Waits until [`is_work_stopping`](Self::is_work_stopping).
+    pub(crate) fn work_stopping(&self) -> BoxFuture<'_, ()> {
+        // The box keeps the code out of the host's crate.
+        match self.scope().fence() {
+            Some(fence) => Box::pin(fence.asked_to_stop()),
+            None => Box::pin(pending()),
+        }
+    }
+}
+
 /// Runs `steps`. If `event` completes first, drops `steps` and returns the event's output as `Err`.
-pub(in crate::coordination) async fn run_unless<T, U>(
+pub(crate) async fn run_unless<T, U>(
     event: impl Future<Output = U>,
     steps: impl Future<Output = T>,
 ) -> Result<T, U> {

@@ -30,7 +30,7 @@ use crate::base::sync::{Mutex, OnceLock};
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::requests::{Lookup, Request, Response};
+use crate::requests::{HolderId, Lookup, Request, Response};
 use crate::state_machine::queue::JobKey;
 use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 
@@ -372,6 +372,15 @@ impl Fence {
     /// Returns a handle whose writes commit only while the key is held.
     pub(crate) fn fenced_store(self: &Arc<Self>) -> Store {
         self.store.with_scope(self.store.scope().with_fence(Some(Arc::clone(self))))
+    }
+
+    /// Returns a handle without fences, for the requests with which the holder gives up the key.
+    pub(crate) fn holder_store(&self) -> Store {
+        self.store.for_holder(self.holder_id())
+    }
+
+    pub(super) fn holder_id(&self) -> HolderId {
+        HolderId::Token(self.token())
     }
 
     /// Returns the enclosing fence, if the key was created through a handle that was already

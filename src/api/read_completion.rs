@@ -27,7 +27,10 @@ impl Store {
     ) -> Result<PendingResponse> {
         let timeout =
             deadline.map_or(self.backend_limits().request_timeout, |at| at.since(self.now()));
-        submit_deferred(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
+        let request = Request::Values { missing, is_limited: true };
+        let (submission, receiver) = self.submission(request, timeout);
+        self.backend().submit(submission, SubmitMode::Deferred)?;
+        Ok(PendingResponse::new(receiver))
     }
 
     /// Fails if the handle serves a client and the response is too large for that client. `bytes`

@@ -16,6 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::api::{Access, Fence};
 use crate::error::{Error, Result};
 use crate::mvcc::{Event, KeyRange, KeyValue, RangeSet};
+use crate::requests::HolderId;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::txn::TxnCommand;
 use crate::state_machine::{Command, Restriction};
@@ -39,6 +40,9 @@ struct ScopeBounds {
     share: Option<Bytes>,
     /// The innermost fence. [`Fence::outer`] returns the next fence.
     fence: Option<Arc<Fence>>,
+    /// The holder whose reserve the requests may use. It stays if the fences are removed, because
+    /// the call of a holder can also make requests without them.
+    holder: Option<HolderId>,
 }
 
 impl Scope {
@@ -53,7 +57,22 @@ impl Scope {
         if self.fence() == fence.as_ref() {
             return self.clone();
         }
-        self.with(|bounds| bounds.fence = fence)
+        self.with(|bounds| {
+            bounds.holder = fence.as_deref().map(Fence::holder_id).or(bounds.holder);
+            bounds.fence = fence;
+        })
+    }
+
+    /// Returns a scope without fences whose requests belong to `holder`.
+    pub(super) fn for_holder(&self, holder: Option<HolderId>) -> Self {
+        self.with(|bounds| {
+            bounds.holder = holder;
+            bounds.fence = None;
+        })
+    }
+
+    pub(super) fn holder(&self) -> Option<HolderId> {
+        self.bounds.as_ref()?.holder
     }
 
     pub(crate) fn fence(&self) -> Option<&Arc<Fence>> {

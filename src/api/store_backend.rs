@@ -14,10 +14,12 @@ use super::{Scope, Store};
 use crate::base::ids::LeaseId;
 use crate::base::lock_record::LockEvent;
 use crate::base::role_records::RoleRecord;
+use crate::base::sync::oneshot::Receiver;
 use crate::base::time::Instant;
 use crate::error::{Error, Result};
 use crate::requests::{
-    Backend, BackendInfo, Limits, Request, Submission, SubmitMode, shutdown_error,
+    Backend, BackendInfo, HolderId, Limits, Request, Response, Submission, SubmitMode,
+    shutdown_error,
 };
 
 /// The length of three numbers in hexadecimal, two hyphens, and the 0 that marks a client.
@@ -40,6 +42,23 @@ impl Store {
     /// transaction into a write.
     pub(crate) fn unfenced(&self) -> Self {
         self.with_scope(self.scope.with_fence(None))
+    }
+
+    /// Returns this handle without its fences. Its requests may use the reserve of `holder`.
+    pub(crate) fn for_holder(&self, holder: HolderId) -> Self {
+        self.with_scope(self.scope.for_holder(Some(holder)))
+    }
+
+    /// Returns a submission with the share and the holder of this handle, and its receiver.
+    pub(super) fn submission(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> (Submission, Receiver<Result<Response>>) {
+        let (mut submission, receiver) = Submission::new(request, timeout);
+        submission.share = self.scope.share();
+        submission.response.holder = self.scope.holder();
+        (submission, receiver)
     }
 
     /// Returns whether both handles use the same node or client.
@@ -74,7 +93,7 @@ impl Store {
     /// Submits a request at once. If the request only waits for an event, dropping the returned
     /// future cancels it.
     pub(crate) fn start(&self, request: Request, timeout: Duration) -> Result<PendingResponse> {
-        let (submission, receiver) = Submission::new(request, timeout);
+        let (submission, receiver) = self.submission(request, timeout);
         self.backend.submit(submission, SubmitMode::Async)?;
         Ok(PendingResponse::new(receiver))
     }

@@ -420,6 +420,10 @@ define_config! {
     /// Sets the maximum number of pending requests.
     ///
     /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded), as backpressure.
+    /// Calls through a guard, a role or a job have a reserve of a sixteenth above this limit and
+    /// above [`max_pending_bytes`](Self::max_pending_bytes). One of them can use half of what the
+    /// others leave.
+    ///
     /// Default: 16,384. Minimum: 16, because one call can make several requests. Maximum: 65,536,
     /// which is the number of responses that the state machine records for each member.
     max_pending_requests(usize): usize = 16_384, range (16, 65_536);

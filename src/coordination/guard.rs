@@ -195,6 +195,9 @@ impl LockGuard {
     /// holder hangs. Up to 16 guards can be nested this way. Inner guards, jobs and
     /// [loops](crate::role::RoleLoop#nested-loops) are asked to stop together with this guard.
     ///
+    /// If a burst of other calls overloads the node or the client, the calls of this handle have a
+    /// [reserve](crate::Config::max_pending_requests).
+    ///
     /// A fenced transaction costs a log entry even if it only reads. It fails with
     /// [`is_invalid`](crate::Error::is_invalid) if it is `serializable`. So does a transaction that
     /// lacks the fence of one of its operations.

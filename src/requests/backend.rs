@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{CallerState, Request, Response, quota};
+use super::{CallerState, HolderId, HolderReserve, Request, ReserveSlot, Response, quota};
 use crate::base::codec::impl_encode;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
@@ -223,12 +223,31 @@ pub struct ResponseSender {
     /// The time at which the backend accepted the request. If the request is not timed, this is in
     /// the far future, so the request never counts as slow.
     pub started_at: Instant,
+    /// The guard, the role or the job to which the request belongs, if any.
+    pub holder: Option<HolderId>,
+    /// The place of the request in the reserve, if the usual limits had no room for it.
+    pub reserve_slot: Option<Box<ReserveSlot>>,
 }
 
 impl ResponseSender {
     /// Sends the response, unless the caller has dropped its call.
     pub fn send(self, response: Result<Response>) {
         let _ = self.sender.send(response);
+    }
+
+    /// Accepts a request of `bytes` that the usual limits refuse with `overload`, if it belongs to
+    /// a holder and the reserve has room.
+    pub fn use_reserve(
+        &mut self,
+        reserve: &Arc<HolderReserve>,
+        bytes: usize,
+        overload: Error,
+    ) -> Result<()> {
+        if self.reserve_slot.is_none() {
+            let slot = self.holder.and_then(|holder| reserve.take(holder, bytes));
+            self.reserve_slot = Some(Box::new(slot.ok_or(overload)?));
+        }
+        Ok(())
     }
 
     pub fn is_closed(&self) -> bool {
@@ -254,7 +273,8 @@ impl Submission {
         let span = request.is_timed().then(tracing::Span::current).filter(|span| !span.is_none());
         let span = span.map(Box::new);
         let started_at = Instant::from_nanos(u64::MAX);
-        let response = ResponseSender { sender, span, started_at };
+        let response =
+            ResponseSender { sender, span, started_at, holder: None, reserve_slot: None };
         (Self { request, timeout, share: None, response }, receiver)
     }
 

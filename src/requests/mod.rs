@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `request.rs` | the requests and the responses, as plain data |
 //! | `backend.rs` | the traits through which a handle submits a request |
+//! | `holder_reserve.rs` | the room for the requests of guards while a backend is overloaded |
 //! | `quota.rs` | the check that rejects a write if the store is full |
 //! | `writes.rs` | the writes whose outcome is not known yet |
 //! | `timers.rs` | the timers of callers, and the deadlines of requests |
@@ -30,6 +31,7 @@
 //! | `slow_calls.rs` | the warning that explains a slow call |
 
 mod backend;
+mod holder_reserve;
 pub mod hot_keys;
 mod lag;
 pub mod leases;
@@ -49,6 +51,9 @@ pub use self::backend::{
     Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_RESPONSE_BYTES, ResponseSender,
     Scheduler, Submission, SubmitMode, check_response_size, max_response_bytes, response_lost,
     shutdown_error, stopping_error,
+};
+pub use self::holder_reserve::{
+    HolderId, HolderReserve, RESERVE_DIVISOR, RequestLoad, ReserveSlot,
 };
 pub use self::leases::holds::{HoldKind, WaiterKey};
 pub use self::leases::leaderships::RegisteredLeadership;

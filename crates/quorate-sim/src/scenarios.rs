@@ -4,6 +4,7 @@
 //! and `scenarios/members.rs` contains the scenarios in which the members change.
 
 mod blocking_calls;
+mod bursts;
 mod bystanders;
 mod clients;
 mod crashes;
@@ -27,8 +28,8 @@ mod nested_loops;
 mod opened_sessions;
 mod outages;
 mod recovery;
-mod retries;
 mod releases;
+mod retries;
 mod roles;
 mod schedules;
 mod shards;

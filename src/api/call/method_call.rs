@@ -36,7 +36,7 @@ use crate::api::kv::encode_command;
 use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Request, Response, Submission, SubmitMode};
+use crate::requests::{Request, Response, SubmitMode};
 use crate::state_machine::{Command, CommandResponse};
 
 /// One kind of request: how it is submitted, and how the node's response is converted.
@@ -329,8 +329,7 @@ impl SubmitContext<'_> {
     }
 
     pub(crate) fn submit<M: Method>(&self, request: Request) -> Result<Submitted<M>> {
-        let (mut submission, receiver) = Submission::new(request, self.effective_timeout());
-        submission.share = self.store.scope().share();
+        let (submission, receiver) = self.store.submission(request, self.effective_timeout());
         self.store.backend().submit(submission, self.mode)?;
         Ok(Submitted::Pending(receiver))
     }

@@ -25,8 +25,9 @@ use crate::client::stream::LinkStream;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::RemoteEnd;
 use crate::requests::{
-    AgentContext, AgentSettings, BackendInfo, Deadlines, Limits, Lookup, ManagedLease, Request,
-    RequestId, Response, ResponseSender, SlowCallLog, Submission, Timers,
+    AgentContext, AgentSettings, BackendInfo, Deadlines, HolderReserve, Limits, Lookup,
+    ManagedLease, Request, RequestId, RequestLoad, Response, ResponseSender, SlowCallLog,
+    Submission, Timers,
 };
 use crate::state_machine::Origin;
 use crate::transport::Lane;
@@ -61,6 +62,7 @@ pub(super) struct ClientState {
     pauses: Timers<Instant>,
     /// The loops that wait for a loss of contact.
     contact_watchers: Timers<()>,
+    holder_reserve: Arc<HolderReserve>,
     slow_calls: SlowCallLog,
     closing: Option<ClientClosing>,
     phase_tracker: PhaseTracker,
@@ -148,6 +150,10 @@ impl ClientState {
             timers: Timers::default(),
             pauses: Timers::default(),
             contact_watchers: Timers::default(),
+            holder_reserve: HolderReserve::new(RequestLoad {
+                count: MAX_PENDING_REQUESTS,
+                bytes: MAX_PENDING_BYTES,
+            }),
             slow_calls: SlowCallLog::default(),
             closing: None,
             phase_tracker: PhaseTracker::default(),
@@ -160,8 +166,8 @@ impl ClientState {
     /// Takes the submission out of its `Option` and starts it. A rejected submission stays in the
     /// `Option`.
     pub(super) fn submit(&mut self, submission: &mut Option<Submission>) -> Result<()> {
-        let checked = submission.as_ref().expect("a submission is taken once");
-        let encoded_lookup = self.admit(&checked.request)?;
+        let checked = submission.as_mut().expect("a submission is taken once");
+        let encoded_lookup = self.admit(checked)?;
         let mut submission = submission.take().expect("it was checked");
         submission.start(self.cx.now);
 
@@ -197,7 +203,8 @@ impl ClientState {
     }
 
     /// Checks that the client can accept a request. Returns the encoded request if it is a lookup.
-    fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
+    fn admit(&mut self, submission: &mut Submission) -> Result<Option<Bytes>> {
+        let request = &submission.request;
         let lookup = match request {
             Request::Timer
             | Request::Pause
@@ -223,13 +230,14 @@ impl ClientState {
         }
 
         let count = self.writes.len() + self.lookups.reads();
-        let bytes = bytes + self.writes.bytes() + self.lookups.read_bytes();
-        if count >= MAX_PENDING_REQUESTS || (count > 0 && bytes > MAX_PENDING_BYTES) {
+        let total = bytes + self.writes.bytes() + self.lookups.read_bytes();
+        if count >= MAX_PENDING_REQUESTS || (count > 0 && total > MAX_PENDING_BYTES) {
             let text = format!(
-                "too many pending requests: {count} with {bytes} bytes (limit \
+                "too many pending requests: {count} with {total} bytes (limit \
                  {MAX_PENDING_REQUESTS} with {MAX_PENDING_BYTES} bytes)"
             );
-            return Err(Error::new(ErrorKind::Overloaded, text));
+            let overload = Error::new(ErrorKind::Overloaded, text);
+            submission.response.use_reserve(&self.holder_reserve, bytes, overload)?;
         }
         Ok(lookup)
     }

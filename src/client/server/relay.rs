@@ -19,11 +19,12 @@ use crate::api::call::{MethodCall, PlainMethod, Steps};
 use crate::api::kv::encode_relayed;
 use crate::api::retry::pause;
 use crate::api::txn::complete_reads;
+use crate::base::codec::checksum;
 use crate::base::ids::{Index, LeaseId};
 use crate::base::time::timeouts;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Lookup, Request, Response, response_lost};
+use crate::requests::{HolderId, Lookup, Request, Response, response_lost};
 use crate::state_machine::{
     ClientStamp, Command, CommandResponse, KeyIdentity, Rejection, decode_request,
     decode_standing_claim,
@@ -102,7 +103,12 @@ impl ServedClient {
             // If the client's deadline is later, the client resends the request.
             (Request::Write(payload), timeout.min(self.store.backend_limits().retry_timeout()))
         };
-        let call = write_call(&self.store, request, timeout);
+        let call = if fences.is_empty() {
+            write_call(&self.store, request, timeout)
+        } else {
+            let holder = HolderId::Client(checksum(0, &self.name));
+            write_call(&self.store.for_holder(holder), request, timeout)
+        };
         Ok(PendingRelay { call, command, fences, max_keys, owns_all_leases })
     }
 

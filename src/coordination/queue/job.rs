@@ -401,7 +401,7 @@ impl HeldClaim {
         // held a lock or led an election. It must be able to give the job back after it has lost
         // the lock or the leadership.
         let is_release = matches!(change, JobChange::Release { delay: 0, .. });
-        let store = if is_release { self.fence.store.unfenced() } else { self.store().clone() };
+        let store = if is_release { self.fence.holder_store() } else { self.store().clone() };
         Call::new(&store, async move |context: CallContext| {
             let _ending = PendingEnd::new(&claim);
             if let JobChange::Fail { reason, .. } = &change {

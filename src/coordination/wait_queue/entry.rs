@@ -146,7 +146,7 @@ impl WaitQueueEntry {
 
     fn deletion(&self) -> KeyDeletion {
         let age = KeyAge::CreatedAt(self.token());
-        KeyDeletion::new(&self.store, self.key.clone(), self.session_ref.lease(), age)
+        KeyDeletion::new(&self.holder_store(), self.key.clone(), self.session_ref.lease(), age)
     }
 }
 

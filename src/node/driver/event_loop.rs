@@ -152,7 +152,9 @@ impl Driver {
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
 
         self.write_queue.expire(now, &self.core);
-        while let Some(request) = self.next_request(now).or_else(|| self.next_claim(now, mailbox)) {
+        while let Some(request) =
+            self.next_request(now, mailbox).or_else(|| self.next_claim(now, mailbox))
+        {
             if let Some(input) = self.register_request(request, mailbox) {
                 self.core.handle(now, input)?;
             }
@@ -193,10 +195,10 @@ impl Driver {
 
     /// Returns the next request for the core. Writes go through `write_queue`, which may hold them
     /// back.
-    fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
+    fn next_request(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
         let machine = self.core.machine();
         while let Some(request) = self.batch.requests.pop_front() {
-            if let Some(admitted) = self.write_queue.admit(request, machine) {
+            if let Some(admitted) = self.write_queue.admit(request, machine, mailbox) {
                 return Some(admitted);
             }
         }
@@ -219,7 +221,7 @@ impl Driver {
             let request = Request::Write(payload);
             let write =
                 PendingRequest { request, timeout, received_at: now, bytes, share, ..waiter };
-            if let Some(admitted) = self.write_queue.admit(write, self.core.machine()) {
+            if let Some(admitted) = self.write_queue.admit(write, self.core.machine(), mailbox) {
                 return Some(admitted);
             }
         }

@@ -15,12 +15,19 @@ use crate::base::vec_map::VecMap;
 /// waiting writes.
 const MIN_FLOWS: usize = 64;
 
-/// Identifies a flow. `share` names the caller, such as a client. A caller's releases (of locks,
-/// for example) form a separate flow, so that they do not wait behind its other writes.
+/// Identifies a flow. `share` names the caller, such as a client.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FlowId {
     pub(super) share: Option<Bytes>,
-    pub(super) is_release: bool,
+    pub(super) kind: FlowKind,
+}
+
+/// The releases of a caller, and the writes of its guards, do not wait for its other writes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FlowKind {
+    Plain,
+    Holder,
+    Release,
 }
 
 /// The number and the size of some waiting writes.

@@ -7,6 +7,7 @@
 //! that these threads have in progress.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,7 +22,10 @@ use crate::cluster::io::Input;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Lookup, Request, ResponseSender, StageMark, Submission};
+use crate::requests::{
+    HolderReserve, Lookup, RESERVE_DIVISOR, Request, RequestLoad, ResponseSender, StageMark,
+    Submission,
+};
 use crate::state_machine::{Command, SMALL_WRITE_BYTES};
 
 /// After a request, the node still counts as busy for this many calls of [`Mailbox::is_busy`].
@@ -48,11 +52,6 @@ pub struct PendingRequest {
     /// When the request was passed to the core. `None` while it is still queued.
     pub admitted: Option<StageMark>,
 }
-
-/// Each limit on requests has a reserve, which is the limit divided by this number. Lease renewals
-/// and releases may use the reserve above `max_requests`. Small requests may use the reserve above
-/// `max_request_bytes`.
-const RESERVE_DIVISOR: usize = 16;
 
 /// While this many reports are queued, new hints (see [`Mailbox::push_hint`]) are dropped.
 const MAX_HINTS: usize = 1024;
@@ -129,6 +128,7 @@ impl MailboxBatch {
 #[derive(Debug)]
 pub struct Mailbox {
     limits: MailboxLimits,
+    pub(super) holder_reserve: Arc<HolderReserve>,
     queues: Mutex<MailboxBatch>,
     /// Whether the queues contain anything. This can be read without the lock on the queues.
     has_input: AtomicBool,
@@ -154,6 +154,10 @@ impl Mailbox {
     pub fn new(limits: MailboxLimits) -> Self {
         Self {
             limits,
+            holder_reserve: HolderReserve::new(RequestLoad {
+                count: limits.max_requests,
+                bytes: limits.max_request_bytes,
+            }),
             queues: Mutex::default(),
             has_input: AtomicBool::new(false),
             dropped_envelopes: AtomicU64::new(0),
@@ -170,9 +174,8 @@ impl Mailbox {
     /// Queues a request from a caller, or fails if the mailbox is full or closed.
     pub fn push_request(&self, mut submission: Submission, received_at: Instant) -> Result<()> {
         submission.start(received_at);
-        let Submission { mut request, timeout, share, response } = submission;
+        let Submission { mut request, timeout, share, mut response } = submission;
         let bytes = request.payload_bytes();
-        let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
 
         let mut queues = self.queues.lock();
         let is_late = self.is_draining.load(Ordering::Relaxed)
@@ -194,30 +197,8 @@ impl Mailbox {
                 | Request::ContactCheck
                 | Request::Values { is_limited: false, .. }
         );
-        let has_reserve = || match &request {
-            Request::Write(payload) => {
-                Command::encoded_keeps_leases(payload) || is_release(&request)
-            }
-            request => matches!(request, Request::KeepAlive(_)),
-        };
-        if is_limited
-            && pending >= max_requests
-            && (pending >= self.max_requests() || !has_reserve())
-        {
-            let text = format!(
-                "too many pending requests: {pending} (max_pending_requests is {max_requests})"
-            );
-            return Err(Error::new(ErrorKind::Overloaded, text));
-        }
-
-        let total = self.pending_bytes.load(Ordering::Relaxed) + bytes;
-        let limit = if bytes <= SMALL_WRITE_BYTES { self.max_bytes() } else { max_request_bytes };
-        if is_limited && total > limit && pending > 0 {
-            let text = format!(
-                "pending requests too large: {total} bytes (max_pending_bytes is \
-                 {max_request_bytes})"
-            );
-            return Err(Error::new(ErrorKind::Overloaded, text));
+        if is_limited && let Err(overload) = self.check_room(&request, pending) {
+            response.use_reserve(&self.holder_reserve, bytes, overload)?;
         }
 
         // Copy the write to a shared page, with two exceptions. If no other request is pending, a
@@ -251,6 +232,40 @@ impl Mailbox {
             admitted: None,
         });
         self.has_input.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Fails if `request` would exceed a limit, while `pending` others have no response.
+    ///
+    /// Renewals and releases have a reserve above the limit on the number, and small requests have
+    /// one above the limit on the size. The reserve of holders takes nothing from either.
+    fn check_room(&self, request: &Request, pending: usize) -> Result<()> {
+        let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
+        let has_reserve = || match request {
+            Request::Write(payload) => {
+                Command::encoded_keeps_leases(payload) || is_release(request)
+            }
+            request => matches!(request, Request::KeepAlive(_)),
+        };
+        if pending >= max_requests && (!has_reserve() || pending >= self.max_requests()) {
+            let text = format!(
+                "too many pending requests: {pending} (max_pending_requests is {max_requests})"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        }
+
+        let bytes = request.payload_bytes();
+        let total = self.pending_bytes.load(Ordering::Relaxed) + bytes;
+        if total > max_request_bytes
+            && pending > 0
+            && (bytes > SMALL_WRITE_BYTES || total > self.max_bytes())
+        {
+            let text = format!(
+                "pending requests too large: {total} bytes (max_pending_bytes is \
+                 {max_request_bytes})"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        }
         Ok(())
     }
 
@@ -383,21 +398,26 @@ impl Mailbox {
     }
 
     /// Returns the maximum number of pending requests, including the reserve for renewals and
-    /// releases.
+    /// releases, and the requests in the reserve of holders.
     fn max_requests(&self) -> usize {
-        self.limits.max_requests + self.limits.max_requests / RESERVE_DIVISOR
+        let limit = self.limits.max_requests;
+        limit + limit / RESERVE_DIVISOR + self.holder_reserve.used().count
     }
 
     /// Returns the maximum total size of pending requests, including the reserve for small
-    /// requests.
+    /// requests, and the requests in the reserve of holders.
     fn max_bytes(&self) -> usize {
-        self.limits.max_request_bytes + self.limits.max_request_bytes / RESERVE_DIVISOR
+        let limit = self.limits.max_request_bytes;
+        limit + limit / RESERVE_DIVISOR + self.holder_reserve.used().bytes
     }
 
     /// Returns how many requests can have been pending at a time, including those without a limit.
     #[cfg(any(test, feature = "internals"))]
     pub(super) fn request_bound(&self) -> usize {
-        self.max_requests().max(self.unlimited_peak.load(Ordering::Relaxed))
+        let limit = self.limits.max_requests;
+        let holder_slots = limit / RESERVE_DIVISOR;
+        let without_holders = limit + limit / RESERVE_DIVISOR;
+        without_holders.max(self.unlimited_peak.load(Ordering::Relaxed)) + holder_slots
     }
 
     /// Appends the size and the limit of each queue.

@@ -54,13 +54,14 @@ impl Waiters {
     /// Makes a caller wait, or refuses it if too many of its kind are waiting.
     pub(super) fn add(
         &mut self,
-        pending: PendingRequest,
+        mut pending: PendingRequest,
         machine: &StateMachine,
         mailbox: &Mailbox,
         responses: &mut Responses,
     ) {
         if !pending.request.is_wait_of_loop() {
             mailbox.mark_completed(1, pending.bytes);
+            pending.response.reserve_slot = None;
         }
         let deadline = pending.deadline();
         let limit = mailbox.max_timers();

@@ -28,9 +28,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::fair_queue::{FairQueue, FlowId, WriteBacklog};
+use super::fair_queue::{FairQueue, FlowId, FlowKind, WriteBacklog};
 use super::flood_pause::{FloodPause, FloodState};
-use super::mailbox::PendingRequest;
+use super::mailbox::{Mailbox, PendingRequest};
 use crate::base::entry::EntryPages;
 use crate::base::send_window::SendWindow;
 use crate::base::time::Instant;
@@ -189,6 +189,7 @@ impl WriteQueue {
         &mut self,
         mut request: PendingRequest,
         machine: &StateMachine,
+        mailbox: &Mailbox,
     ) -> Option<PendingRequest> {
         let Some(cost) = estimate_cost(&request.request, machine) else { return Some(request) };
         request.cost = cost;
@@ -201,14 +202,23 @@ impl WriteQueue {
             return Some(request);
         }
 
-        let is_release = cost.is_release.unwrap_or_else(|| is_release(&request.request));
-        let flow = FlowId { share: request.share.clone(), is_release };
+        let kind = if cost.is_release.unwrap_or_else(|| is_release(&request.request)) {
+            FlowKind::Release
+        } else if request.response.holder.is_some() {
+            FlowKind::Holder
+        } else {
+            FlowKind::Plain
+        };
+        let flow = FlowId { share: request.share.clone(), kind };
         let mut own = self.waiting(request.cost).backlog_of(&flow);
         if matches!(self.snapshot_wait(&request, machine), SnapshotWait::Held) {
             let held = self.held.backlog_of(&flow);
             own = WriteBacklog { count: own.count + held.count, bytes: own.bytes + held.bytes };
         }
-        if let Err(error) = self.check_share(own) {
+        let room = self.check_share(own).or_else(|overload| {
+            request.response.use_reserve(&mailbox.holder_reserve, request.bytes, overload)
+        });
+        if let Err(error) = room {
             self.failed.push((request, error));
         } else {
             if let Request::Write(payload) = &mut request.request {

@@ -73,7 +73,7 @@ pub use self::request::{
 pub use self::slow_calls::{SlowCallLog, StageClock, StageMark, StageTimes, WaitStage};
 pub use self::timers::{Deadlines, Timers};
 pub use self::turns::TurnWaiters;
-pub use self::writes::{PendingWrite, PendingWrites, WriteOwner};
+pub use self::writes::{MAX_RESEND_INTERVALS, PendingWrite, PendingWrites, WriteOwner};
 use crate::base::format::Format;
 use crate::base::time::Instant;
 use crate::state_machine::Origin;

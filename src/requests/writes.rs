@@ -53,6 +53,12 @@ use crate::state_machine::{
 const BYTES_PER_RETRY_INTERVAL: usize = 4 << 10;
 const MAX_SIZE_FACTOR: u32 = 15;
 
+/// How often the wait before a write is resent doubles.
+const MAX_DOUBLINGS: u32 = 5;
+
+/// The longest wait before a write is resent, in retry intervals.
+pub const MAX_RESEND_INTERVALS: u32 = MAX_SIZE_FACTOR << MAX_DOUBLINGS;
+
 /// The maximum time for which a write stays pending, even if its caller's deadline is later.
 ///
 /// Without this limit, one write could block others forever, in two ways. First, the window has
@@ -129,8 +135,11 @@ impl PendingWrite {
     /// Returns whether the write has waited long enough after `since` to be sent again.
     fn is_late(&self, cx: &impl AgentContext, since: Instant) -> bool {
         // Exponential backoff: more copies do not make a slow leader faster.
-        let factor =
-            if self.is_renewal() { 1 } else { 1 << self.attempts.saturating_sub(1).min(5) };
+        let factor = if self.is_renewal() {
+            1
+        } else {
+            1 << self.attempts.saturating_sub(1).min(MAX_DOUBLINGS)
+        };
         // Wait longer before resending a large write: it takes long to cross a slow link, and
         // every copy would enter the log.
         let size_factor = u32::try_from(self.payload.len() / BYTES_PER_RETRY_INTERVAL);

@@ -182,6 +182,22 @@ fn a_member_far_behind_receives_a_snapshot() {
     cluster.assert_equal_hashes();
 }
 
+/// `LIN-43`
+#[test]
+fn writes_continue_while_every_third_envelope_is_lost() {
+    let cluster = open(3);
+    cluster.leader();
+    for from in 0..3 {
+        for to in (0..3).filter(|to| *to != from) {
+            let faults = LinkFaults::default().drop_every(3);
+            cluster.network().set_faults(cluster.id(from), cluster.id(to), faults);
+        }
+    }
+    for number in 0..12 {
+        cluster.store_at(number % 3).put("k", "v").wait().unwrap();
+    }
+}
+
 /// `LIN-3`, `LIN-15`: a write is applied exactly once, even if envelopes are lost or repeated.
 #[test]
 fn lost_and_repeated_envelopes_do_not_affect_writes() {

@@ -27,6 +27,7 @@ mod nested_guards;
 mod nested_loops;
 mod opened_sessions;
 mod outages;
+mod periodic_loss;
 mod recovery;
 mod releases;
 mod retries;

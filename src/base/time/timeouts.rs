@@ -86,7 +86,7 @@ pub const OBSTACLE_LOG: Factor = ONE.times(3);
 
 /// A send window counts the work of two periods of this length.
 pub const SEND_PERIOD: Factor = ratio(1, 4);
-/// The leader waits this long before it sends the same entries to a full disk again.
+/// The leader waits about this long before it repeats the same entries to a full disk again.
 pub const REPEAT_APPEND: Factor = ratio(1, 4);
 /// The longest wait before a message of a transfer counts as lost.
 pub const MAX_RESEND: Factor = ONE.times(5);

@@ -13,15 +13,22 @@
 //! slow start of TCP: it sends one append, and then keeps about as many bytes in flight as the
 //! follower has acknowledged since the loss. Delayed rejections can report one loss many times, so
 //! the next start waits until the follower has acknowledged more, or until the next heartbeat.
+//! A follower with a full disk discards the entries, so it waits for several heartbeats.
+//!
+//! Each start follows the same envelopes: a heartbeat, and a probe that the follower accepts. A
+//! link that loses every third envelope would therefore lose the entries each time. So a varying
+//! number of *spacers*, which are empty appends, precede the entries.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{Progress, ProgressState, Raft, StateRole};
+use raft::{Config, Progress, ProgressState, Raft, StateRole};
 use smallvec::SmallVec;
 
+use super::election_timeout::mix;
 use super::log::LogView;
 use crate::base::entry::Entry;
+use crate::base::time::timeouts;
 use crate::base::vec_map::VecMap;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
@@ -29,6 +36,9 @@ use crate::cluster::replication::inspect::BoundedSize;
 /// A follower with this many unacknowledged appends learns of commits from its next entries.
 /// Separate announcements would double the envelopes on a transport that is already slow.
 const BUSY_APPENDS: usize = 16;
+
+/// The most empty appends that precede the start of a repeat.
+const MAX_SPACERS: u64 = 2;
 
 /// The unacknowledged appends to each follower.
 pub(super) struct AppendWindows {
@@ -42,6 +52,10 @@ pub(super) struct AppendWindows {
     windows: VecMap<u64, AppendWindow>,
     /// The number of the crate's unsent messages that have passed the filter.
     filtered: usize,
+    /// The ids of the followers whose disks are full.
+    full_followers: Vec<u64>,
+    /// The number of heartbeats from one start of a repeat to the next, for `full_followers`.
+    full_disk_heartbeats: usize,
 }
 
 /// The appends to one follower.
@@ -60,8 +74,21 @@ struct AppendWindow {
     probed_at: Option<u64>,
     /// The size of the appends that were acknowledged since the last loss.
     acknowledged: u64,
-    /// The index at which the latest repeat began. 0 after a heartbeat.
+    /// The index at which the latest repeat began. 0 after a heartbeat that allows another start.
     repeat_began_at: u64,
+    /// The number of heartbeats since the latest repeat began.
+    heartbeats_since_repeat: usize,
+    /// The number of repeats that have begun. It determines the number of spacers.
+    repeats: u64,
+}
+
+/// What becomes of an append that the crate has created.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AppendVerdict {
+    Discard,
+    Send,
+    /// The append begins a repeat, and follows this number of spacers.
+    SendAfterSpacers(u64),
 }
 
 struct SentAppend {
@@ -77,16 +104,34 @@ struct WindowLimits {
 }
 
 impl AppendWindows {
-    pub(super) fn new(max_appends: usize, max_bytes: Option<u64>) -> Self {
-        let max_bytes = max_bytes.unwrap_or(u64::MAX);
-        Self { max_appends, max_bytes, term: 0, windows: VecMap::new(), filtered: 0 }
+    pub(super) fn new(config: &Config, max_appends: usize, max_bytes: Option<u64>) -> Self {
+        let full_disk_ticks = timeouts::REPEAT_APPEND.of_ticks(config.election_tick);
+        Self {
+            max_appends,
+            max_bytes: max_bytes.unwrap_or(u64::MAX),
+            term: 0,
+            windows: VecMap::new(),
+            filtered: 0,
+            full_followers: Vec::new(),
+            // The first heartbeat can follow a repeat immediately, so it does not count.
+            full_disk_heartbeats: 1 + full_disk_ticks / config.heartbeat_tick,
+        }
+    }
+
+    pub(super) fn set_full_followers(&mut self, ids: impl Iterator<Item = u64>) {
+        self.full_followers = ids.collect();
     }
 
     /// Allows each follower another probe and repeat. Call this once in each heartbeat interval.
     pub(super) fn on_heartbeat(&mut self) {
-        for window in self.windows.values_mut() {
+        for (id, window) in self.windows.iter_mut() {
             window.probed_at = None;
-            window.repeat_began_at = 0;
+            window.heartbeats_since_repeat = window.heartbeats_since_repeat.saturating_add(1);
+            let pause =
+                if self.full_followers.contains(id) { self.full_disk_heartbeats } else { 1 };
+            if window.heartbeats_since_repeat >= pause {
+                window.repeat_began_at = 0;
+            }
         }
     }
 
@@ -115,6 +160,7 @@ impl AppendWindows {
     /// is not sent.
     pub(super) fn filter(&mut self, raft: &mut Raft<LogView>) {
         let mut messages = std::mem::take(&mut raft.msgs);
+        let mut spacers = Vec::new();
         let mut position = 0;
         messages.retain_mut(|message| {
             position += 1;
@@ -124,10 +170,17 @@ impl AppendWindows {
                 && message.term == raft.term;
             if is_new_append && let Some((window, limits)) = self.window(raft, message.to) {
                 let peer = raft.mut_prs().get_mut(message.to).expect("a window has a follower");
-                return window.filter(message, peer, limits);
+                let verdict = window.filter(message, peer, limits);
+                if let AppendVerdict::SendAfterSpacers(count) = verdict {
+                    spacers.extend((0..count).map(|_| spacer_for(message)));
+                }
+                return verdict != AppendVerdict::Discard;
             }
             true
         });
+        for spacer in spacers {
+            messages.insert(self.filtered, spacer);
+        }
         self.filtered = messages.len();
         raft.msgs = messages;
     }
@@ -207,9 +260,15 @@ impl AppendWindows {
 }
 
 impl AppendWindow {
-    /// Records an append, which can lose its entries. Returns whether it is worth sending.
-    fn filter(&mut self, append: &mut Message, peer: &mut Progress, limits: WindowLimits) -> bool {
+    /// Records an append, which can lose its entries. Returns whether and how to send it.
+    fn filter(
+        &mut self,
+        append: &mut Message,
+        peer: &mut Progress,
+        limits: WindowLimits,
+    ) -> AppendVerdict {
         self.update(peer, append.index + 1);
+        let is_start = append.index < self.last_sent && self.appends.is_empty();
         if !append.entries.is_empty() {
             self.filter_entries(append, peer, limits);
         }
@@ -218,12 +277,24 @@ impl AppendWindow {
         if append.entries.is_empty() && (is_searching || !self.must_announce(commit)) {
             // While the leader searches for the end of the common log, each new position counts.
             if self.probed_at.is_some_and(|index| !is_searching || index == append.index) {
-                return false;
+                return AppendVerdict::Discard;
             }
             self.probed_at = Some(append.index);
         }
         self.commit_sent = self.commit_sent.max(commit);
-        true
+        if is_start && !append.entries.is_empty() {
+            return AppendVerdict::SendAfterSpacers(self.begin_repeat(append.index + 1));
+        }
+        AppendVerdict::Send
+    }
+
+    /// Records the start of a repeat, and returns its number of spacers.
+    fn begin_repeat(&mut self, first_index: u64) -> u64 {
+        self.repeat_began_at = first_index;
+        self.heartbeats_since_repeat = 0;
+        self.repeats += 1;
+        // A regular sequence, such as 0, 1, 2, would match another rhythm of losses.
+        mix(self.repeats) % (MAX_SPACERS + 1)
     }
 
     /// Returns whether this commit index deserves an append without entries.
@@ -245,9 +316,6 @@ impl AppendWindow {
 
         let bytes = append.entries.iter().map(|entry| Entry::log_bytes_of(&entry.data)).sum();
         let last_index = append.index + append.entries.len() as u64;
-        if first_index <= self.last_sent && self.appends.is_empty() {
-            self.repeat_began_at = first_index;
-        }
         self.last_sent = self.last_sent.max(last_index);
         self.bytes += bytes;
         self.appends.push_back(SentAppend { last_index, bytes });
@@ -278,6 +346,12 @@ impl AppendWindow {
         let may_repeat = peer.state == ProgressState::Replicate && has_earned_repeat;
         (is_new || may_repeat) && self.appends.len() < limits.appends && self.bytes < limits.bytes
     }
+}
+
+/// Returns an empty append at the position of `append`.
+fn spacer_for(append: &Message) -> Message {
+    let Message { msg_type, to, from, term, log_term, index, commit, .. } = *append;
+    Message { msg_type, to, from, term, log_term, index, commit, ..Message::default() }
 }
 
 /// Returns the progress of another member, if this member is the leader.

@@ -252,7 +252,11 @@ impl Consensus {
             election_ticks: start.election_ticks,
             #[cfg(any(test, feature = "internals"))]
             max_uncommitted_bytes: start.max_uncommitted_bytes,
-            append_windows: AppendWindows::new(start.max_inflight, start.max_inflight_bytes),
+            append_windows: AppendWindows::new(
+                &config,
+                start.max_inflight,
+                start.max_inflight_bytes,
+            ),
             campaigns: CampaignCounter::default(),
             read_rounds: ReadRounds::new(start.id.get(), start.seed),
             durability: DurabilityTracker::default(),
@@ -553,6 +557,11 @@ impl Consensus {
     /// and a leader accepts no proposals.
     pub fn set_disk_overdue(&mut self, overdue: bool) {
         self.is_disk_overdue = overdue;
+    }
+
+    /// Sets the followers whose disks are full. The leader repeats entries to them less often.
+    pub fn set_full_followers(&mut self, ids: impl Iterator<Item = NodeId>) {
+        self.append_windows.set_full_followers(ids.map(NodeId::get));
     }
 
     /// Returns whether this member may start an election.

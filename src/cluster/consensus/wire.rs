@@ -130,11 +130,6 @@ impl Message {
         self.0.msg_type == MessageType::MsgAppend
     }
 
-    /// Returns whether this is the response to an append.
-    pub fn is_append_response(&self) -> bool {
-        self.0.msg_type == MessageType::MsgAppendResponse
-    }
-
     /// Estimates the size of the committed entries in and after this append.
     ///
     /// The estimate uses the average size of the entries in this append, so it is too high if the

@@ -476,6 +476,11 @@ pub fn peer_room(cx: &Context, id: NodeId) -> DiskRoom {
     reported_room(cx, cx.peers.by_id.get(&id).and_then(|peer| peer.disk_report))
 }
 
+/// Returns the members that have recently reported to this leader that they have no room for data.
+pub fn full_peers(cx: &Context) -> impl Iterator<Item = NodeId> {
+    cx.peers.by_id.keys().copied().filter(|id| peer_room(cx, *id) < DiskRoom::Data)
+}
+
 fn reported_room(cx: &Context, report: Option<DiskReport>) -> DiskRoom {
     let recent = report.filter(|report| cx.now.since(report.reported_at) < cx.settings.election);
     recent.map_or(DiskRoom::Data, |report| report.room)

@@ -20,7 +20,6 @@ use super::context::Context;
 use super::crashes::CrashReport;
 use super::disk::DiskState;
 use super::reads::{PendingReads, ReadWaiter};
-use super::repeated_appends::note_append_response;
 use super::snapshots::Snapshots;
 use super::state_checks::HashReport;
 use crate::base::application_code::log_event;
@@ -123,8 +122,6 @@ impl<'a> EnvelopeHandler<'a> {
                     if pauses || !disk.reserve(cx, &message) {
                         message.remove_entries();
                     }
-                } else if message.is_append_response() {
-                    note_append_response(cx, from);
                 }
                 self.step(from, message)?;
             }

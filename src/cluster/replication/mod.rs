@@ -17,7 +17,6 @@
 //! | `value_reads` | reads values that are not in memory |
 //! | `repair` | scrubs the history files, and repairs them |
 //! | `loss_timer` | adapts the timeouts of `snapshots` and `repair` to the speed of a link |
-//! | `repeated_appends` | limits how often the leader sends the same entries |
 //! | `state_checks` | compares the state with other members |
 //! | `log_cache` | discards applied entries from memory |
 //! | `retention` | compacts automatically |
@@ -58,7 +57,6 @@ mod outage;
 pub(super) mod peers;
 mod reads;
 mod repair;
-pub(super) mod repeated_appends;
 mod replica;
 mod retention;
 mod serving_state;

@@ -21,7 +21,6 @@ use twox_hash::XxHash3_64;
 
 use super::disk::DiskReport;
 use super::liveness::Liveness;
-use super::repeated_appends::LastAppend;
 use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, ViewMember};
 use crate::base::time::Instant;
@@ -94,7 +93,6 @@ pub struct PeerInfo {
     has_bulk_arrival: bool,
     /// The last report of a full disk that the member has sent to this leader.
     pub disk_report: Option<DiskReport>,
-    pub last_append: LastAppend,
 }
 
 /// An address that receives the messages for a member for a while, instead of the recorded address.

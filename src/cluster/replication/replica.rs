@@ -7,12 +7,12 @@ use super::apply::{ApplyHandler, ApplyQueue, CompletedWrite};
 use super::client_responses::ClientResponses;
 use super::context::{Context, DueWork};
 use super::crashes::{CrashHandler, Crashes};
+use super::disk::full_peers;
 use super::inbound::{EnvelopeHandler, ReplicaMessage};
 use super::leadership::{LeadershipHandler, LeadershipTransfer, resign};
 use super::lease_clock::LeaseTicker;
 use super::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
 use super::repair::{Repair, RepairHandler};
-use super::repeated_appends::omit_repeated_entries;
 use super::serving_state::ServingState;
 use super::snapshots::{SnapshotHandler, Snapshots};
 use super::state_checks::{StateCheckHandler, StateChecks};
@@ -333,6 +333,7 @@ impl RaftReplica {
 
     /// Passes `ticks` to consensus, retries lost messages, and checks the timeouts.
     pub fn tick(&mut self, serving: &mut ServingState, ticks: u32, awaits_other_cluster: bool) {
+        self.consensus.set_full_followers(full_peers(&serving.cx));
         if self.admission.is_admitted() {
             for _ in 0..ticks {
                 self.consensus.tick();
@@ -388,7 +389,7 @@ impl RaftReplica {
         }
 
         let ServingState { cx, machine, retention, writes, disk, .. } = serving;
-        cx.peers.expire_pieces(cx.now, cx.settings.give_up_timeout());
+        cx.peers.expire_pieces(cx.now, cx.settings.piece_timeout());
         retention.compact_if_due(cx, machine.mvcc(), disk, writes);
         retention.report_quota(cx, machine.mvcc());
     }
@@ -471,10 +472,7 @@ impl RaftReplica {
                 cx.due = DueWork::All;
             }
             match effect {
-                ConsensusEffect::Send { to, mut message } => {
-                    omit_repeated_entries(cx, to, &mut message);
-                    cx.send(to, &EnvelopeBody::Raft(message));
-                }
+                ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
                 ConsensusEffect::Persist(log_write) => {
                     if log_write.install_snapshot.is_some() {
                         self.snapshots.on_accepted();

@@ -6,6 +6,7 @@ use super::retention::RetentionPolicy;
 use crate::base::format::FormatRange;
 use crate::base::time::timeouts;
 use crate::config::BufferBudget;
+use crate::requests::MAX_RESEND_INTERVALS;
 
 /// The part of the configuration that the replica uses.
 #[derive(Clone, Debug)]
@@ -96,6 +97,14 @@ impl ReplicationSettings {
     /// Returns the timeout of idle transfers and internal writes.
     pub fn give_up_timeout(&self) -> Duration {
         timeouts::GIVE_UP.of(self.election)
+    }
+
+    /// Returns for how long a member keeps the pieces of an incomplete message.
+    ///
+    /// On a lossy link, no single attempt may deliver all pieces. So they must outlast the longest
+    /// pause between two attempts of a forwarded write.
+    pub fn piece_timeout(&self) -> Duration {
+        self.retry_interval() * MAX_RESEND_INTERVALS + self.give_up_timeout()
     }
 }
 

@@ -134,26 +134,3 @@ fn a_conf_change_that_the_crate_has_encoded_is_decoded() {
         assert!(conf::decode_change(Bytes::copy_from_slice(bad)).is_err(), "{bad:?}");
     }
 }
-
-/// DUR-23
-#[test]
-fn a_full_member_receives_the_same_entries_four_times_in_an_election_timeout() {
-    use crate::cluster::replication::disk::{DiskReport, DiskRoom};
-    use crate::cluster::replication::repeated_appends::omit_repeated_entries;
-
-    let mut cx = crate::cluster::replication::context::tests::context();
-    let to = crate::NodeId::new(3);
-    let mut sent = Vec::new();
-    for index in [5; 99].into_iter().chain([6, 7]) {
-        let mut append = super::super::Message(raft::eraftpb::Message::default());
-        append.0.entries.push_default().index = index;
-        cx.now = cx.now.after(cx.settings.election / 100);
-        cx.peers.by_id.get_mut(&to).unwrap().disk_report =
-            Some(DiskReport { room: DiskRoom::Cleanup, reported_at: cx.now });
-        omit_repeated_entries(&mut cx, to, &mut append);
-        if append.first_index().is_some() {
-            sent.push(index);
-        }
-    }
-    assert_eq!(sent, [5, 5, 5, 5, 6, 7]);
-}

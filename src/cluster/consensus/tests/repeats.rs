@@ -64,6 +64,34 @@ fn copies_of_old_responses_cause_one_repeat_in_each_heartbeat_interval() {
     }
 }
 
+/// DUR-23: The follower removes the entries from each append.
+#[test]
+fn a_full_member_receives_the_same_entries_at_most_four_times_in_an_election_timeout() {
+    let repeats = |full: &[NodeId]| {
+        let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[2]), &[]);
+        cluster.elect(1);
+        cluster.propose(1, &["a"]).unwrap();
+        cluster.drop_network();
+        cluster.consensus(1).set_full_followers(full.iter().copied());
+        let mut repeats = 0;
+        for _ in 0..10 * cluster.consensus(1).election_ticks {
+            cluster.tick(1);
+            while let Some(mut packet) = cluster.network.pop() {
+                let mut message = Message::decode(packet.bytes.clone()).unwrap();
+                repeats += usize::from(message.first_index().is_some());
+                message.remove_entries();
+                let mut bytes = bytes::BytesMut::new();
+                message.encode(&mut bytes);
+                packet.bytes = bytes.freeze();
+                cluster.receive(&packet);
+            }
+        }
+        repeats
+    };
+    assert!(repeats(&[]) > 40);
+    assert!((20..=40).contains(&repeats(&[NodeId::new(2)])));
+}
+
 #[test]
 fn a_follower_learns_a_commit_that_happened_while_its_window_was_full() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[2]), &[]);

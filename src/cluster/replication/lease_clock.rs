@@ -28,6 +28,9 @@
 //! meanwhile. An orderly change of the leader omits almost nothing, because a leader proposes a
 //! tick before it hands over, and a member requests a tick before it closes.
 //!
+//! Between two ticks, each member estimates the clock for reads, such as the time to live of a
+//! lease. It omits the same part of an outage as the leader will. No tick depends on the estimate.
+//!
 //! Invariants:
 //! * A leader proposes ticks only after it has applied all entries from before its term. Otherwise
 //!   it would count the time of an unapplied tick again.
@@ -41,7 +44,7 @@ use std::time::Duration;
 use super::outage::OutageDetector;
 use crate::base::ids::{Index, Term};
 use crate::base::time::{Instant, timeouts, whole_millis};
-use crate::state_machine::TickDemand;
+use crate::state_machine::{StateMachine, TickDemand};
 
 /// The state that decides when to propose a tick. See the module documentation.
 #[derive(Debug)]
@@ -49,11 +52,15 @@ pub struct LeaseTicker {
     election: Duration,
     /// When the last tick was applied on this member, or the state was opened or replaced.
     applied_at: Instant,
+    /// How much of the time since `applied_at` the next tick is expected to count at most, or
+    /// `None` if it is expected to omit no outage.
+    expected_limit: Option<Duration>,
     /// The leader's view of the lease clock. `Some` only while this member leads and has applied an
     /// entry of its own term.
     leader_clock: Option<LeaderClock>,
     /// When periodic ticks may be proposed again, after the log has rejected a proposal.
     retry_at: Instant,
+    graced_expiry: GracedExpiry,
     pub(super) outages: OutageDetector,
 }
 
@@ -68,17 +75,33 @@ struct LeaderClock {
     in_flight: u32,
     /// The time up to which this leader has decided how much of an outage counts.
     decided_until: Instant,
-    graced_expiry: Option<GracedExpiry>,
     /// Whether a lease had a grace at that decision, and no tick was proposed since.
     owes_tick: bool,
 }
 
-/// The result of a scan of the leases, which a leader would otherwise repeat in an outage.
-#[derive(Clone, Copy, Debug)]
+/// The result of a scan of the leases, which a member would otherwise repeat in an outage.
+#[derive(Clone, Copy, Debug, Default)]
 struct GracedExpiry {
     /// The applied index of the scanned state.
     applied: Index,
     first: Option<u64>,
+}
+
+impl GracedExpiry {
+    /// Returns the result of `scan` for the state at the index `applied`.
+    fn get(&mut self, applied: Index, scan: impl FnOnce() -> Option<u64>) -> Option<u64> {
+        if self.applied != applied {
+            *self = Self { applied, first: scan() };
+        }
+        self.first
+    }
+}
+
+/// Returns how far the lease clock can advance from `clock`, and leave its grace to a lease that
+/// lasts `until` then.
+fn countable_time(clock: u64, until: u64, election: Duration) -> Duration {
+    let remaining = Duration::from_millis(until.saturating_sub(clock));
+    remaining.saturating_sub(timeouts::OUTAGE_GRACE.of(election))
 }
 
 impl LeaseTicker {
@@ -86,8 +109,10 @@ impl LeaseTicker {
         Self {
             election,
             applied_at: now,
+            expected_limit: None,
             leader_clock: None,
             retry_at: Instant::default(),
+            graced_expiry: GracedExpiry::default(),
             outages: OutageDetector::new(now, election),
         }
     }
@@ -95,6 +120,7 @@ impl LeaseTicker {
     /// Records that this member has applied a tick entry that was proposed in `term`.
     pub fn on_applied(&mut self, now: Instant, term: Term) {
         self.applied_at = now;
+        self.expected_limit = None;
         self.outages.on_tick_applied(now);
         if let Some(leader_clock) = self.leader_clock.as_mut().filter(|clock| clock.term == term) {
             leader_clock.in_flight =
@@ -105,6 +131,7 @@ impl LeaseTicker {
     /// Treats `now` as the time of the last tick, because a snapshot does not contain that time.
     pub fn on_state_replaced(&mut self, now: Instant) {
         self.applied_at = now;
+        self.expected_limit = None;
     }
 
     /// Stops the ticks after this member has lost the leadership, or the term has changed.
@@ -124,7 +151,6 @@ impl LeaseTicker {
             at: self.applied_at,
             in_flight: 0,
             decided_until: self.applied_at,
-            graced_expiry: None,
             owes_tick: false,
         });
     }
@@ -149,15 +175,32 @@ impl LeaseTicker {
         }
         leader_clock.decided_until = outage.until;
 
-        let known = leader_clock.graced_expiry.filter(|known| known.applied == applied);
-        let first = known.map_or_else(first_graced_expiry, |known| known.first);
-        leader_clock.graced_expiry = Some(GracedExpiry { applied, first });
+        let first = self.graced_expiry.get(applied, first_graced_expiry);
+        // An outage needs its own tick only if a lease has a grace. Only one tick is in flight,
+        // so a needless one would delay the tick that ends the leases.
         leader_clock.owes_tick = first.is_some();
         let Some(until) = first else { return };
-        let remaining = Duration::from_millis(until.saturating_sub(leader_clock.clock));
-        let countable = remaining.saturating_sub(timeouts::OUTAGE_GRACE.of(self.election));
+        let countable = countable_time(leader_clock.clock, until, self.election);
         let excess = outage.until.since(leader_clock.at).saturating_sub(countable);
         leader_clock.at = leader_clock.at.after(excess.min(undecided));
+    }
+
+    /// Predicts how much of the latest outage the next tick of the leader of `term` omits.
+    ///
+    /// That tick follows an outage immediately. If a quorum works for a while without it, only this
+    /// member was cut off or frozen, and the leader omits nothing.
+    pub fn predict_omission(&mut self, term: Term, machine: &StateMachine) {
+        self.expected_limit = None;
+        let clock = machine.leases().clock();
+        let is_tick_due = self.outages.awaits_tick() || !clock.is_current(term);
+        if !is_tick_due || self.outages.has_stable_quorum() {
+            return;
+        }
+        let first = self.graced_expiry.get(machine.applied().0, || machine.first_graced_expiry());
+        let Some(until) = first else { return };
+        let before_outage = self.outages.latest().since.since(self.applied_at);
+        self.expected_limit =
+            Some(countable_time(clock.now, until, self.election).max(before_outage));
     }
 
     /// Returns how many milliseconds to advance the lease clock before the next batch of entries.
@@ -191,7 +234,8 @@ impl LeaseTicker {
         } else {
             // The first tick of a term is due at once. Leases may already have been granted or
             // renewed in this term, and this tick starts their TTL. The first tick after an outage
-            // is due too, because it tells the other members how much of the outage counts.
+            // is due too, because it tells the other members how much of the outage counts. Its
+            // commit also shows whether the cluster is fast again.
             leader_clock.at
         };
         Some(at.max(self.retry_at))
@@ -221,10 +265,10 @@ impl LeaseTicker {
         self.retry_at = retry_at;
     }
 
-    /// Returns the milliseconds since the last applied tick, capped at the maximum advance of one
-    /// tick.
+    /// Returns how many milliseconds since the last applied tick the next tick should count.
     pub fn millis_since_applied(&self, now: Instant) -> u64 {
-        whole_millis(now.since(self.applied_at).min(self.max_advance()))
+        let elapsed = now.since(self.applied_at).min(self.max_advance());
+        whole_millis(self.expected_limit.map_or(elapsed, |limit| elapsed.min(limit)))
     }
 }
 

@@ -453,6 +453,7 @@ impl RaftReplica {
         WriteHandler::new(serving, self).start_lease_clock();
         let last_index = self.consensus.last_index();
         self.lease_clock.outages.observe(serving, last_index, self.health.stalled_at);
+        self.lease_clock.predict_omission(serving.cx.role.term, &serving.machine);
     }
 
     /// Takes a snapshot of the published state if one is due.

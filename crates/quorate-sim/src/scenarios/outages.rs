@@ -415,3 +415,56 @@ fn a_second_stall_of_an_idle_cluster_is_an_outage_too() {
     let left = scenario.time_until_leases_end();
     assert!(left.abs_diff(GRACE - SECOND * 2) < MARGIN, "{left:?}");
 }
+
+/// LSE-20: Reads need no disk, so they succeed before the first tick after the outage.
+#[test]
+fn the_time_to_live_includes_the_grace_before_the_first_tick() {
+    let scenario = Scenario::new();
+    let client = scenario.client("reader", &scenario.others[0]);
+    let lease = scenario.lease_with_key(TTL, "k", "");
+    let names = scenario.cluster.names();
+    for name in &names {
+        scenario.cluster.pause(name, SECOND * 15).unwrap();
+    }
+    set_sync_time(&scenario.cluster, &names, SECOND / 5);
+    scenario.run(SECOND * 15);
+    let mut stores = Vec::from_iter(names.iter().map(|name| scenario.store(name)));
+    stores.push(client);
+    for store in stores {
+        let reported = scenario.wait(store.time_to_live(lease)).unwrap().remaining.unwrap();
+        assert!(reported.abs_diff(GRACE) < MARGIN, "{reported:?}");
+    }
+    let left = scenario.time_until_leases_end();
+    assert!(left.abs_diff(GRACE) < MARGIN * 2, "{left:?}");
+}
+
+/// LSE-20
+#[test]
+fn the_time_to_live_keeps_the_grace_while_the_disks_stall() {
+    for members in [1, 3] {
+        let cluster = Builder::new(Seed::new(7)).members(members).build().unwrap();
+        let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+        let lease = store.grant(SECOND * 7).wait().unwrap().id;
+        store.put("k", "").lease(lease).wait().unwrap();
+        cluster.run_for(SECOND * 4).unwrap();
+        set_sync_time(&cluster, &cluster.names(), SECOND * 4);
+        keep_writing(&cluster, store, TTL);
+        cluster.run_for(SECOND * 7 / 2).unwrap();
+        for name in cluster.names() {
+            let info = cluster.store(&name).unwrap().time_to_live(lease).wait().unwrap();
+            let reported = info.remaining.unwrap();
+            assert!(reported.abs_diff(SECOND * 3) < MARGIN, "{name} of {members}: {reported:?}");
+        }
+    }
+}
+
+/// LSE-20: The follower cannot tell its own freeze from an outage, but no tick follows.
+#[test]
+fn the_time_to_live_has_no_grace_after_the_freeze_of_one_follower() {
+    let scenario = Scenario::new();
+    let lease = scenario.lease_with_key(TTL, "k", "");
+    scenario.cluster.pause(&scenario.others[0], SECOND * 5).unwrap();
+    scenario.run(SECOND * 6);
+    let info = scenario.wait(scenario.store(&scenario.others[0]).time_to_live(lease)).unwrap();
+    assert!(info.remaining.unwrap().abs_diff(SECOND * 3) < MARGIN, "{info:?}");
+}

@@ -25,7 +25,7 @@ use crate::base::time::{Instant, timeouts};
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{RequestId, Response, ResponseSender};
-use crate::state_machine::queue::{ClaimCommand, MAX_BATCH_JOBS};
+use crate::state_machine::queue::{ClaimCommand, MAX_BATCH_JOBS, RetryWaitEnd};
 use crate::state_machine::{
     COMMAND_HEADER_BYTES, Command, CommandResponse, StateMachine, decode_request, decode_unstamped,
 };
@@ -78,10 +78,15 @@ struct WaitedQueue {
 #[derive(Default)]
 struct HeldBackWorkers {
     waiters: Vec<JobWaiter>,
-    /// The id of the first ready job, or `None` before the first examination.
-    first_ready: Option<Vec<u8>>,
-    /// Since when that job has been first.
+    /// `None` before the first examination.
+    wait: Option<RetryWait>,
+}
+
+/// The current period of a wait for other workers.
+struct RetryWait {
     since: Instant,
+    /// The id of the job that was first when the period began.
+    first_ready: Option<Vec<u8>>,
 }
 
 pub(super) enum JobWaiter {
@@ -224,23 +229,23 @@ impl JobWaiters {
     }
 
     /// Returns the queues whose held-back workers have waited too long for the other workers.
-    pub(super) fn find_stuck_retries(
+    pub(super) fn end_retry_waits(
         &mut self,
         now: Instant,
         machine: &StateMachine,
-    ) -> Vec<Bytes> {
-        let mut stuck = Vec::new();
+    ) -> Vec<(Bytes, RetryWaitEnd)> {
+        let mut ended = Vec::new();
         for (name, held) in &mut self.held_back {
             let first = machine.jobs().first_claimable(name);
-            if first != held.first_ready.as_deref() {
-                held.first_ready = first.map(Vec::from);
-                held.since = now;
-            } else if first.is_some() && now.since(held.since) >= self.retry_wait {
-                held.since = now;
-                stuck.push(name.clone());
+            if let Some(wait) = held.wait.take_if(|wait| now.since(wait.since) >= self.retry_wait) {
+                let is_stuck = first.is_some() && first == wait.first_ready.as_deref();
+                let end = if is_stuck { RetryWaitEnd::Stuck } else { RetryWaitEnd::Trial };
+                ended.push((name.clone(), end));
             }
+            held.wait
+                .get_or_insert_with(|| RetryWait { since: now, first_ready: first.map(Vec::from) });
         }
-        stuck
+        ended
     }
 
     /// Wakes waiters for the jobs in `arrivals`, and returns the consumers that should claim now.
@@ -277,8 +282,7 @@ impl JobWaiters {
                 }
             }
             if let Some(still_held) = self.held_back.get_mut(&name) {
-                still_held.first_ready = held.first_ready;
-                still_held.since = held.since;
+                still_held.wait = held.wait;
             }
         }
     }

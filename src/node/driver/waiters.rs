@@ -169,8 +169,8 @@ impl Waiters {
         for waiter in self.claims.end_iteration(core.jobs_mut().take_claim_ends()) {
             responses.end_wait(waiter, Response::Done);
         }
-        for queue in self.jobs.find_stuck_retries(now, core.machine()) {
-            core.jobs_mut().mark_workers_absent(&queue);
+        for (queue, end) in self.jobs.end_retry_waits(now, core.machine()) {
+            core.jobs_mut().end_retry_wait(&queue, end);
         }
         let arrivals = core.jobs_mut().take_arrivals();
         for waiter in self.jobs.end_iteration(now, arrivals, core.machine()) {

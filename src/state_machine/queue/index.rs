@@ -13,7 +13,7 @@ use super::allowance::ErrorAllowance;
 use super::attempts::AttemptLog;
 use super::ordering::OrderingIndex;
 use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord, WorkerRecord};
-use super::shares::WorkerShares;
+use super::shares::{RetryWaitEnd, WorkerShares};
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Position};
 
@@ -257,9 +257,9 @@ impl JobIndex {
         std::mem::take(&mut self.arrivals)
     }
 
-    /// Lets no retry of `queue` wait for a worker, until that worker claims or acknowledges again.
-    pub fn mark_workers_absent(&mut self, queue: &[u8]) {
-        self.shares.mark_absent(queue);
+    /// Lets the held-back workers of `queue` continue.
+    pub fn end_retry_wait(&mut self, queue: &[u8], end: RetryWaitEnd) {
+        self.shares.end_retry_wait(queue, end);
     }
 
     /// Notes that a key was deleted at `revision`. A key with a lease counts as a claim, because

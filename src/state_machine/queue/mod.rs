@@ -51,6 +51,7 @@ pub use self::record::{
     JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, WorkerRecord,
     receipt,
 };
+pub use self::shares::RetryWaitEnd;
 pub(super) use self::step::{JobContext, JobStep};
 pub(super) use self::validator::JobValidator;
 use super::lease::MAX_TTL_MS;

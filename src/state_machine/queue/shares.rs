@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+pub use self::retries::RetryWaitEnd;
 use self::retries::{FailedJobs, WorkerHealth};
 use super::{MAX_BATCH_JOBS, WorkerRecord};
 use crate::base::ids::{LeaseId, NodeId};
@@ -84,7 +85,7 @@ impl WorkerShares {
     ) {
         let Some(shares) = self.0.get_mut(queue) else { return };
         let Some(worker) = shares.workers.get_mut(&lease) else { return };
-        worker.health.on_claim();
+        worker.health.on_claim(jobs);
         shares.by_claimed.remove(&(worker.claimed, lease));
         let least = shares.most_claimed.saturating_sub(MAX_LAG);
         let claimed = worker.claimed.max(least) + jobs as u64;

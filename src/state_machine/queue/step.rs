@@ -143,11 +143,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             if state == JobState::Claimed
                 && let Some(claim) = self.step.view().get(&key)
             {
-                self.index.shares.note_failure(
-                    job,
-                    claim.lease_or_zero(),
-                    JobRecord::of(&claim).since,
-                );
+                self.index.shares.note_failure(job, claim.lease_or_zero(), &JobRecord::of(&claim));
             }
             let record = self.take(job, state).expect("the index has only live records");
             match state {
@@ -306,7 +302,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             JobChange::Fail { reason, is_permanent, .. } => {
                 // A rejection blames the job, and not the worker.
                 if !is_permanent {
-                    self.index.shares.note_failure(job, claim.lease_or_zero(), record.since);
+                    self.index.shares.note_failure(job, claim.lease_or_zero(), &record);
                 }
                 self.fail(job, record, reason, *is_permanent);
             }

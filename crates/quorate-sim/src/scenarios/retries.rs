@@ -26,6 +26,10 @@ enum Work {
     FailsOnce,
     /// The work lasts until its time limit.
     Hangs,
+    /// The work succeeds after this time.
+    Takes(Duration),
+    /// The work fails until the clock shows this time.
+    FailsUntil(Duration),
 }
 
 /// The settings that the workers of a scenario share.
@@ -78,12 +82,17 @@ impl Workers {
             let clock = self.scenario.cluster.clock();
             let worker = queue.work(move |job: Job| {
                 log.lock().push((number, clock.now()));
-                let sleep = clock.sleep(MILLISECOND * 5);
+                let now = clock.now();
+                let span = if let Work::Takes(span) = work { span } else { MILLISECOND * 5 };
+                let sleep = clock.sleep(span);
                 async move {
                     match work {
-                        Work::Succeeds => sleep.await,
+                        Work::Succeeds | Work::Takes(_) => sleep.await,
+                        Work::FailsUntil(repair) if now >= repair => sleep.await,
                         Work::FailsOnce if job.attempt() > 1 => sleep.await,
-                        Work::Fails | Work::FailsOnce => return Err("the mount is missing"),
+                        Work::Fails | Work::FailsOnce | Work::FailsUntil(_) => {
+                            return Err("the mount is missing");
+                        }
                         Work::Hangs => pending().await,
                     }
                     Ok(())
@@ -234,5 +243,53 @@ fn a_coalescing_job_that_is_replaced_still_prefers_another_worker() {
         }
         workers.add(Host::ClientOf(1), 1, Work::Succeeds);
         assert_eq!(workers.dead_letters(), 0, "{delay:?}");
+    }
+}
+
+/// JOB-36: Fresh jobs are ready before the retries, at a distance that only a large claim reaches.
+#[test]
+fn a_failing_worker_beside_a_busy_one_neither_spins_nor_keeps_jobs_waiting() {
+    let mut workers = Workers::new(Options { max_attempts: 20, ..OPTIONS });
+    workers.add(Host::Member(1), 1, Work::Takes(HOUR));
+    workers.enqueue(1, SECOND);
+    workers.options.slots = 8;
+    let repair = workers.scenario.cluster.clock().now() + SECOND / 4;
+    workers.add(Host::Member(0), 1, Work::FailsUntil(repair));
+    workers.enqueue(3, MILLISECOND * 10);
+    let queue = workers.store(Host::Member(0)).queue("q");
+    workers.scenario.wait(queue.pause()).unwrap();
+    workers.scenario.run(SECOND * 2);
+    for _ in 0..5 {
+        workers.scenario.wait(queue.enqueue("").priority(1)).unwrap();
+    }
+    workers.scenario.wait(queue.resume()).unwrap();
+    workers.scenario.run(SECOND * 3);
+    let counts = workers.scenario.wait(queue.counts()).unwrap();
+    assert_eq!((counts.ready, counts.delayed, counts.claimed), (0, 0, 1));
+}
+
+/// JOB-36: The slow worker alone would need 100 s.
+#[test]
+fn a_repaired_worker_returns_to_a_backlog_of_its_retries() {
+    let mut workers = Workers::new(OPTIONS);
+    workers.add(Host::Member(1), 1, Work::Takes(SECOND / 2));
+    workers.options.slots = 32;
+    let repair = workers.scenario.cluster.clock().now() + SECOND / 2;
+    workers.add(Host::Member(0), 1, Work::FailsUntil(repair));
+    workers.enqueue(200, Duration::ZERO);
+    workers.scenario.run(SECOND * 2);
+    assert_eq!(workers.dead_letters(), 0);
+}
+
+/// JOB-36
+#[test]
+fn the_trials_of_a_broken_worker_kill_no_job() {
+    for max_attempts in [2, 3] {
+        let mut workers = Workers::new(Options { max_attempts, ..OPTIONS });
+        workers.add(Host::Member(1), 1, Work::Takes(SECOND / 4));
+        workers.add(Host::Member(0), 1, Work::Fails);
+        workers.enqueue(40, Duration::ZERO);
+        workers.scenario.run(SECOND * 12);
+        assert_eq!(workers.dead_letters(), 0, "{max_attempts}");
     }
 }

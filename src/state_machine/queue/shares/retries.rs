@@ -8,8 +8,9 @@
 //! A worker leaves a retry to a worker with a better [`RetryRank`] in two cases:
 //! - That worker has a free slot, and the queue has no backlog. In a backlog, retries that
 //!   alternate between the workers would cut every batch short.
-//! - The worker itself is *failing*, and the other one is not. Holding back such a worker costs no
-//!   throughput, so it also waits for a busy worker, and in a backlog.
+//! - The worker itself is *failing*, and the other one is not. Such a worker also waits for a busy
+//!   worker, and in a backlog. Only a success shows that it works again, so after each wait it gets
+//!   one job as a *trial*, but never the last attempt of a job.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use super::{QueueShares, WorkerShare, WorkerShares, free_slots};
 use crate::base::ids::{LeaseId, NodeId};
 use crate::state_machine::StateMachine;
 use crate::state_machine::lease::LeaseTable;
-use crate::state_machine::queue::{JobKey, MAX_BATCH_JOBS};
+use crate::state_machine::queue::{JobKey, JobRecord, MAX_BATCH_JOBS};
 
 /// The number of jobs of a queue whose failures a member remembers.
 const MAX_FAILED_JOBS: usize = 16_384;
@@ -38,7 +39,14 @@ const FAILING_STREAK: u8 = 3;
 
 /// The workers that have failed the unfinished jobs of a queue, by a hash of the job's id.
 #[derive(Debug, Default)]
-pub(super) struct FailedJobs(BTreeMap<u64, FailedBy>);
+pub(super) struct FailedJobs(BTreeMap<u64, FailedJob>);
+
+#[derive(Debug, Default)]
+struct FailedJob {
+    by: FailedBy,
+    /// Whether the next failure would make the job dead, under the policy of its last claim.
+    is_at_last_attempt: bool,
+}
 
 /// The leases of the workers of the last failures, oldest first.
 type FailedBy = [Option<LeaseId>; KEPT_FAILURES];
@@ -52,6 +60,17 @@ pub(super) struct WorkerHealth {
     streak: u8,
     /// Whether a retry has waited for this worker in vain since its last claim or ack.
     is_absent: bool,
+    /// Whether the worker may claim one job although it is failing.
+    has_trial: bool,
+}
+
+/// Why the held-back workers of a queue have waited long enough.
+#[derive(Clone, Copy, Debug)]
+pub enum RetryWaitEnd {
+    /// No worker takes the first job. No retry waits for a worker until it claims or acknowledges.
+    Stuck,
+    /// The other workers make progress. Each failing worker gets a trial.
+    Trial,
 }
 
 /// How recently a worker was involved in a failure of a job. The lowest rank is preferred.
@@ -83,27 +102,30 @@ fn hash(id: &[u8]) -> u64 {
 }
 
 impl WorkerShares {
-    /// Notes that an attempt has failed, which the worker with `lease` began at `claimed_at`.
+    /// Notes that an attempt has failed, whose claim had `lease` and the record `claimed`.
     pub(in crate::state_machine::queue) fn note_failure(
         &mut self,
         job: JobKey<'_>,
         lease: LeaseId,
-        claimed_at: u64,
+        claimed: &JobRecord,
     ) {
         let Some(shares) = self.0.get_mut(job.queue) else { return };
         let Some(WorkerShare { health, .. }) = shares.workers.get_mut(&lease) else { return };
         // The failures of a batch can follow its acks, and must not look like a streak.
-        if claimed_at >= health.acked_at {
+        if claimed.since >= health.acked_at {
             health.streak = health.streak.saturating_add(1);
         }
         let failed = &mut shares.failed_jobs.0;
-        let mut failed_by = failed.remove(&hash(job.id)).unwrap_or_default();
-        failed_by.rotate_left(1);
-        failed_by[KEPT_FAILURES - 1] = Some(lease);
+        let mut failed_job = failed.remove(&hash(job.id)).unwrap_or_default();
+        failed_job.by.rotate_left(1);
+        failed_job.by[KEPT_FAILURES - 1] = Some(lease);
+        let failures = claimed.attempts.saturating_add(1);
+        let max_attempts = claimed.claim.as_ref().map_or(0, |claim| claim.policy.max_attempts);
+        failed_job.is_at_last_attempt = failures.saturating_add(1) >= max_attempts;
         if failed.len() >= MAX_FAILED_JOBS {
             failed.pop_first();
         }
-        failed.insert(hash(job.id), failed_by);
+        failed.insert(hash(job.id), failed_job);
     }
 
     pub(in crate::state_machine::queue) fn note_ack(
@@ -127,16 +149,23 @@ impl WorkerShares {
     /// Passes the failures of a coalescing job to the job that replaces it.
     pub(in crate::state_machine::queue) fn move_failures(&mut self, job: JobKey<'_>, to: &[u8]) {
         if let Some(shares) = self.0.get_mut(job.queue)
-            && let Some(failed_by) = shares.failed_jobs.0.remove(&hash(job.id))
+            && let Some(failed_job) = shares.failed_jobs.0.remove(&hash(job.id))
         {
-            shares.failed_jobs.0.insert(hash(to), failed_by);
+            shares.failed_jobs.0.insert(hash(to), failed_job);
         }
     }
 
-    /// Lets no retry of `queue` wait for a worker, until that worker claims or acknowledges again.
-    pub(in crate::state_machine::queue) fn mark_absent(&mut self, queue: &[u8]) {
+    /// Lets the held-back workers of `queue` continue.
+    pub(in crate::state_machine::queue) fn end_retry_wait(
+        &mut self,
+        queue: &[u8],
+        end: RetryWaitEnd,
+    ) {
         for worker in self.0.get_mut(queue).into_iter().flat_map(|all| all.workers.values_mut()) {
-            worker.health.is_absent = true;
+            match end {
+                RetryWaitEnd::Stuck => worker.health.is_absent = true,
+                RetryWaitEnd::Trial => worker.health.has_trial = worker.health.is_failing(),
+            }
         }
     }
 
@@ -146,8 +175,9 @@ impl WorkerShares {
 }
 
 impl WorkerHealth {
-    pub(super) fn on_claim(&mut self) {
+    pub(super) fn on_claim(&mut self, jobs: usize) {
         self.is_absent = false;
+        self.has_trial &= jobs == 0;
     }
 
     fn is_failing(&self) -> bool {
@@ -171,8 +201,8 @@ impl StateMachine {
         // Returns the position of the first of `count` ready jobs that prefers one of `others`.
         let find_retry = |count: usize, others: &[Candidate<'_>]| {
             self.jobs.claimable_ids(queue).take(count).position(|id| {
-                let Some(failed_by) = shares.failed_jobs.0.get(&hash(id)) else { return false };
-                let failed_by = failed_by.map(|lease| shares.candidate(lease?, leases));
+                let Some(failed_job) = shares.failed_jobs.0.get(&hash(id)) else { return false };
+                let failed_by = failed_job.by.map(|lease| shares.candidate(lease?, leases));
                 let own_rank = own.rank(&failed_by);
                 others.iter().any(|other| other.rank(&failed_by) < own_rank)
             })
@@ -187,8 +217,16 @@ impl StateMachine {
         if is_failing {
             // Claims of the others can commit first, and so move later jobs to the front.
             let overtaken: usize = preferred.iter().map(|other| other.share.slots).sum();
-            if find_retry(max_jobs + overtaken.min(MAX_BATCH_JOBS), &preferred).is_some() {
-                return 0;
+            // The result must not depend on `max_jobs`. Otherwise a worker could learn of ready
+            // jobs that its claim may not take, and would claim again and again.
+            let reach = own.share.slots.min(MAX_BATCH_JOBS) + overtaken.min(MAX_BATCH_JOBS);
+            if find_retry(reach, &preferred).is_some() {
+                let mut reached =
+                    self.jobs.claimable_ids(queue).take(1 + overtaken.min(MAX_BATCH_JOBS));
+                let is_at_last_attempt = |id| {
+                    shares.failed_jobs.0.get(&hash(id)).is_some_and(|job| job.is_at_last_attempt)
+                };
+                return usize::from(own.share.health.has_trial && !reached.any(is_at_last_attempt));
             }
             preferred = failing;
         }
@@ -247,7 +285,11 @@ mod tests {
         let mut shares = WorkerShares::default();
         shares.add(queue, lease, WorkerRecord::default());
         for number in 0..MAX_FAILED_JOBS + 10 {
-            shares.note_failure(JobKey { queue, id: &number.to_le_bytes() }, lease, 0);
+            shares.note_failure(
+                JobKey { queue, id: &number.to_le_bytes() },
+                lease,
+                &JobRecord::default(),
+            );
         }
         assert_eq!(shares.with_failed_jobs(queue).unwrap().failed_jobs.0.len(), MAX_FAILED_JOBS);
         shares.remove(queue, lease);

@@ -26,6 +26,7 @@ use crate::api::retry::pause;
 use crate::api::watch::Watcher;
 use crate::api::{ReservedKey, SessionRef, StopSource, Store};
 use crate::base::ids::Revision;
+use crate::base::sync::atomic::AtomicBool;
 use crate::base::sync::{Mutex, OnceLock};
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
@@ -89,6 +90,8 @@ pub(crate) struct Fence {
     monitor: KeyMonitor,
     /// Empty until a caller or the work of a loop receives the key.
     pub(super) stop: OnceLock<StopSource>,
+    /// Whether a stop has ended a loop that was made through the fenced handle.
+    pub(super) has_stopped_loop: AtomicBool,
 }
 
 /// How this process learns that a key is gone.
@@ -181,6 +184,7 @@ impl Fence {
             life: Mutex::default(),
             monitor: KeyMonitor::Holder,
             stop: OnceLock::new(),
+            has_stopped_loop: AtomicBool::new(false),
         })
     }
 
@@ -380,7 +384,7 @@ impl Fence {
     }
 
     pub(super) fn holder_id(&self) -> HolderId {
-        HolderId::Token(self.token())
+        HolderId::Guard(self.token())
     }
 
     /// Returns the enclosing fence, if the key was created through a handle that was already

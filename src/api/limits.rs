@@ -1,4 +1,4 @@
-//! The limits that a handle tells its caller.
+//! The limits of a handle.
 
 use std::time::Duration;
 

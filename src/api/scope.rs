@@ -63,12 +63,8 @@ impl Scope {
         })
     }
 
-    /// Returns a scope without fences whose requests belong to `holder`.
-    pub(super) fn for_holder(&self, holder: Option<HolderId>) -> Self {
-        self.with(|bounds| {
-            bounds.holder = holder;
-            bounds.fence = None;
-        })
+    pub(super) fn with_holder(&self, holder: Option<HolderId>) -> Self {
+        self.with(|bounds| bounds.holder = holder)
     }
 
     pub(super) fn holder(&self) -> Option<HolderId> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, select_all};
+use futures_util::future::select_all;
 
 use crate::api::call::{BackgroundTask, Notice};
 use crate::api::retry::pause;
@@ -190,6 +190,11 @@ impl Fence {
         debug_assert!(is_asked, "a request to stop is never withdrawn");
     }
 
+    /// Returns whether a stop has ended a loop of the holder, which then returned `Ok` too early.
+    pub(crate) fn has_stopped_loop(&self) -> bool {
+        self.has_stopped_loop.load(Ordering::SeqCst)
+    }
+
     /// Waits until the holder is asked to stop, or until `lost` completes.
     pub(crate) fn stopping(self: &Arc<Self>, lost: Notice) -> Notice {
         let fence = Arc::clone(self);
@@ -206,12 +211,12 @@ impl Store {
         self.scope().fence().is_some_and(|fence| fence.is_asked_to_stop())
     }
 
-    /// Waits until [`is_work_stopping`](Self::is_work_stopping).
-    pub(crate) fn work_stopping(&self) -> BoxFuture<'_, ()> {
-        // The box keeps the code out of the host's crate.
-        match self.scope().fence() {
-            Some(fence) => Box::pin(fence.asked_to_stop()),
-            None => Box::pin(pending()),
+    /// Waits until [`is_work_stopping`](Self::is_work_stopping). The caller then stops its loop.
+    pub(crate) async fn until_loop_must_stop(&self) {
+        let Some(innermost) = self.scope().fence() else { return pending().await };
+        innermost.asked_to_stop().await;
+        for fence in self.scope().fences() {
+            fence.has_stopped_loop.store(true, Ordering::SeqCst);
         }
     }
 }

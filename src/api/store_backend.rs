@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::call::{FromResponse, MethodCall, PendingResponse, PlainMethod, block_on};
 use super::{Scope, Store};
-use crate::base::ids::LeaseId;
+use crate::base::ids::{LeaseId, Revision};
 use crate::base::lock_record::LockEvent;
 use crate::base::role_records::RoleRecord;
 use crate::base::sync::oneshot::Receiver;
@@ -46,7 +46,12 @@ impl Store {
 
     /// Returns this handle without its fences. Its requests may use the reserve of `holder`.
     pub(crate) fn for_holder(&self, holder: HolderId) -> Self {
-        self.with_scope(self.scope.for_holder(Some(holder)))
+        self.with_scope(self.scope.with_fence(None).with_holder(Some(holder)))
+    }
+
+    /// Returns this handle with the reserve of the role that has `token`.
+    pub(crate) fn for_role(&self, token: Revision) -> Self {
+        self.with_scope(self.scope.with_holder(Some(HolderId::Role(token))))
     }
 
     /// Returns a submission with the share and the holder of this handle, and its receiver.

@@ -420,9 +420,8 @@ define_config! {
     /// Sets the maximum number of pending requests.
     ///
     /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded), as backpressure.
-    /// Calls through a guard, a role or a job have a reserve of a sixteenth above this limit and
-    /// above [`max_pending_bytes`](Self::max_pending_bytes). One of them can use half of what the
-    /// others leave.
+    /// Leaders and the work of `hold` have a reserve of a sixteenth above this limit and above
+    /// [`max_pending_bytes`](Self::max_pending_bytes). Other guards and jobs share a second one.
     ///
     /// Default: 16,384. Minimum: 16, because one call can make several requests. Maximum: 65,536,
     /// which is the number of responses that the state machine records for each member.

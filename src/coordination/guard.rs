@@ -129,6 +129,12 @@ impl LockGuard {
         guard
     }
 
+    /// Lets the calls of the guard use the reserve of roles, which no number of jobs can use up.
+    pub(super) fn with_role_reserve(mut self) -> Self {
+        self.store = self.store.for_role(self.token());
+        self
+    }
+
     /// Runs `work`. Fails if the guard is lost before `work` has completed.
     ///
     /// If `work` releases the guard itself, the guard does not count as lost, and `work` runs to

@@ -2,7 +2,8 @@
 //!
 //! A leader whose write is refused resigns, so a burst of other calls must not cause that. A
 //! request of a holder first tries the usual limits, and takes a slot here only if those refuse it.
-//! Each holder may use half of what the others leave, so a burst of one job spares the leader too.
+//! Roles have a pool of their own, because jobs and guards can be many. Within a pool, a holder may
+//! use half of the part that other holders do not use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +14,15 @@ use crate::base::sync::Mutex;
 /// Each limit on requests has a reserve, which is the limit divided by this number.
 pub const RESERVE_DIVISOR: usize = 16;
 
-/// Identifies a guard, a leadership, a shard or a job by its fencing token.
-///
-/// All holders of the clients with one name count as one, because a client could invent tokens.
+/// Identifies the holder to which a request belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HolderId {
-    Token(Revision),
-    /// The checksum of the name of a client.
+    /// A leader or the work of `hold`, with its fencing token.
+    Role(Revision),
+    /// Any other guard, a shard or a job, with its fencing token.
+    Guard(Revision),
+    /// All holders of the clients with one name, because a client could invent tokens. The number
+    /// is the checksum of the name.
     Client(u32),
 }
 
@@ -30,11 +33,13 @@ pub struct RequestLoad {
     pub bytes: usize,
 }
 
-/// The reserve of one node or client. The slots can exceed its size in bytes by one request.
+/// The reserve of one node or client. Each pool can exceed its size in bytes by one request.
 #[derive(Debug)]
 pub struct HolderReserve {
+    /// The size of each pool.
     capacity: RequestLoad,
-    used: Mutex<ReserveUse>,
+    roles: Mutex<ReserveUse>,
+    others: Mutex<ReserveUse>,
 }
 
 #[derive(Debug, Default)]
@@ -50,12 +55,12 @@ impl HolderReserve {
             count: limits.count / RESERVE_DIVISOR,
             bytes: limits.bytes / RESERVE_DIVISOR,
         };
-        Arc::new(Self { capacity, used: Mutex::default() })
+        Arc::new(Self { capacity, roles: Mutex::default(), others: Mutex::default() })
     }
 
     /// Returns a slot for a request of `bytes`, unless the holder has used up its part.
     pub fn take(self: &Arc<Self>, holder: HolderId, bytes: usize) -> Option<ReserveSlot> {
-        let mut used = self.used.lock();
+        let mut used = self.pool(holder).lock();
         let own = used.by_holder.get(&holder).copied().unwrap_or_default();
         if used.total.count + own.count >= self.capacity.count
             || used.total.bytes + own.bytes >= self.capacity.bytes
@@ -71,7 +76,16 @@ impl HolderReserve {
     }
 
     pub fn used(&self) -> RequestLoad {
-        self.used.lock().total
+        let roles = self.roles.lock().total;
+        let others = self.others.lock().total;
+        RequestLoad { count: roles.count + others.count, bytes: roles.bytes + others.bytes }
+    }
+
+    fn pool(&self, holder: HolderId) -> &Mutex<ReserveUse> {
+        match holder {
+            HolderId::Role(_) => &self.roles,
+            HolderId::Guard(_) | HolderId::Client(_) => &self.others,
+        }
     }
 }
 
@@ -85,7 +99,7 @@ pub struct ReserveSlot {
 
 impl Drop for ReserveSlot {
     fn drop(&mut self) {
-        let mut used = self.reserve.used.lock();
+        let mut used = self.reserve.pool(self.holder).lock();
         let ReserveUse { total, by_holder } = &mut *used;
         let own = by_holder.get_mut(&self.holder).expect("`take` has added the holder");
         for load in [total, &mut *own] {

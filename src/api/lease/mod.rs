@@ -137,7 +137,8 @@ pub(crate) fn revoke(store: &Store, lease: LeaseId) -> Call<RevokeResponse> {
 /// Creates a call that renews a lease once.
 pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveResponse> {
     Call::new(store, async move |context| {
-        let is_plain_handle = context.store.scope().for_holder(None) == Scope::default();
+        let is_plain_handle =
+            context.store.scope().with_fence(None).with_holder(None) == Scope::default();
         let response = if is_plain_handle {
             context.submit_write(Request::KeepAlive(lease)).await?
         } else {

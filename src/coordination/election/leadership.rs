@@ -48,7 +48,13 @@ impl Leadership {
     pub(super) fn new(guard: LockGuard, queue: WaitQueue, priority: u32) -> Self {
         let session = Session::of_fence(guard.entry());
         let registration = register_leadership(queue.directory.clone(), Arc::clone(guard.entry()));
-        Self { guard, session, queue, priority, _registration: registration }
+        Self {
+            guard: guard.with_role_reserve(),
+            session,
+            queue,
+            priority,
+            _registration: registration,
+        }
     }
 
     /// Returns the session of this candidate.

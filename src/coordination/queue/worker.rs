@@ -307,6 +307,11 @@ impl<T: ?Sized> Worker<T> {
         let work = pin!(Some(work.instrument(span)));
         match run_unless_lost(claim, Contained::new(work)).await? {
             Ok(()) if claim.has_ended() => None,
+            // The result may only be that of the stopped loop, so the job is not known to be done.
+            Ok(()) if claim.fence.has_stopped_loop() => {
+                claim.release_in_background();
+                None
+            }
             Ok(()) => {
                 held.is_armed = false;
                 Some(PendingAck::new(claim))

@@ -126,7 +126,8 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// A loop that is made through the [fenced handle](crate::lock::LockGuard::store) of a guard or a
 /// job stops when that guard or job is asked to stop, as with [`until`](Self::until). So a leader
-/// can simply await `leader.store().queue("pay").work(..)`.
+/// can simply await `leader.store().queue("pay").work(..)`. If the work of a job returns `Ok`
+/// after such a loop was stopped, its worker releases the job instead of acknowledging it.
 ///
 /// `hold` is the exception, because stopping work may need a lock for its last write. It still
 /// waits for the lock and runs its work, which sees the stop. It then returns the result of that
@@ -297,7 +298,7 @@ where
 fn follow_outer_stop(control: Arc<RoleControl>) -> Notice {
     Notice::new(&control.store.clone(), async move {
         if control.options().outer_stop == OuterStop::StopsLoop {
-            control.store.work_stopping().await;
+            control.store.until_loop_must_stop().await;
             control.stop();
         }
     })

@@ -75,7 +75,7 @@ impl Tenure {
         self.begin(Some(guard));
         let _warning = self.stop_before_expiry();
         let promise = self.promise_progress();
-        let own_guard = guard.share(promise.as_ref());
+        let own_guard = guard.share(promise.as_ref()).with_role_reserve();
         let work = Some(async move { work(own_guard).await });
         // Keep the work out of this future, which the application may have on its stack.
         let mut work = Box::pin(work);
@@ -128,8 +128,8 @@ impl Tenure {
 
 /// Waits for the grace period of work that was asked to stop.
 ///
-/// Work that has released its role is in the way of no other process, so only a stop of the whole
-/// loop limits its time.
+/// Work that has released its role blocks no other process, so only a stop of the whole loop
+/// limits its time.
 fn wait_out_grace(control: &RoleControl, grace: Duration) -> BoxFuture<'_, ()> {
     // The box keeps the code out of the host's crate.
     Box::pin(async move {
@@ -234,7 +234,9 @@ where
         let has_session = opened.as_ref().is_ok_and(|session| !session.is_lost());
         let has_lost_role = control.has_gained() && matches!(end, TenureEnd::Failed(_));
         let has_released = control.has_work_released();
-        let last_run = LastRun::of(control);
+        // Looking at an outer stop counts as seeing it, which would make the outer work run again.
+        let is_finished = matches!(end, TenureEnd::Finished(_));
+        let last_run = if is_finished { None } else { LastRun::of(control) };
         let held_for = control.end_role(&end.reason());
 
         let mut on_failure = options.on_failure.unwrap_or(options.default_on_failure);

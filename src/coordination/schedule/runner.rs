@@ -105,7 +105,7 @@ impl ScheduleRunner {
                 run_fenced(&context.store, both).await?;
                 Ok(())
             };
-            let stop = run_unless(loop_stop.raised(), context.store.work_stopping());
+            let stop = run_unless(loop_stop.raised(), context.store.until_loop_must_stop());
             run_unless(stop, Box::pin(run)).await.unwrap_or(Ok(()))
         };
         Self { store, control, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }

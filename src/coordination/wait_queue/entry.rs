@@ -123,6 +123,9 @@ impl WaitQueueEntry {
         let Some(_departure) = self.begin_leaving(cause) else {
             return txn.and_then(|_| Err(self.lost_error()));
         };
+        // A loss that was recorded meanwhile lets the work run again, so nothing may commit then.
+        let txn =
+            txn.and_then(|txn| self.is_released().then_some(txn).ok_or_else(|| self.lost_error()));
         let result = match txn {
             Ok(txn) => txn.run(self.deletion(), context).await,
             Err(error) => {

@@ -415,7 +415,7 @@ impl Mailbox {
     #[cfg(any(test, feature = "internals"))]
     pub(super) fn request_bound(&self) -> usize {
         let limit = self.limits.max_requests;
-        let holder_slots = limit / RESERVE_DIVISOR;
+        let holder_slots = 2 * (limit / RESERVE_DIVISOR);
         let without_holders = limit + limit / RESERVE_DIVISOR;
         without_holders.max(self.unlimited_peak.load(Ordering::Relaxed)) + holder_slots
     }

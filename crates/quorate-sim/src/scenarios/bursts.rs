@@ -17,7 +17,7 @@ enum Burst {
     Plain,
     Shares,
     LargeValues,
-    OtherGuard,
+    OtherLeader,
 }
 
 fn new_scenario() -> Scenario {
@@ -43,18 +43,18 @@ fn overload(store: &Store, value_bytes: usize) -> Vec<Put> {
 #[test]
 fn a_burst_leaves_room_for_the_calls_of_a_leader() {
     for host in HOSTS {
-        for burst in [Burst::Plain, Burst::Shares, Burst::LargeValues, Burst::OtherGuard] {
+        for burst in [Burst::Plain, Burst::Shares, Burst::LargeValues, Burst::OtherLeader] {
             let scenario = new_scenario();
             let store = host.store(&scenario);
             let leader = scenario.wait(store.election("e").campaign("")).unwrap();
-            let guard = scenario.wait(store.lock("l").acquire()).unwrap();
+            let other = scenario.wait(store.election("other").campaign("")).unwrap();
             let pending = match burst {
                 Burst::Plain => vec![overload(&store, 0)],
                 Burst::Shares => {
                     Vec::from_iter(["a", "b", "c"].map(|name| overload(&store.with_share(name), 0)))
                 }
                 Burst::LargeValues => vec![overload(&store, 500_000), overload(&store, 3_000)],
-                Burst::OtherGuard => vec![overload(guard.store(), 0)],
+                Burst::OtherLeader => vec![overload(other.store(), 0)],
             };
 
             let fenced = leader.store().clone();
@@ -113,15 +113,17 @@ fn occupy(scenario: &Scenario) -> Vec<quorate::kv::Get> {
 
 /// SEL-11, SEL-27
 #[test]
-fn the_reserve_of_guards_is_bounded_and_leaves_room_for_releases() {
+fn the_reserve_of_guards_is_bounded_and_leaves_room_for_leaders_and_releases() {
     let scenario = new_scenario();
     let store = Host::Follower.store(&scenario);
     let acquire = |number: usize| scenario.wait(store.lock(number.to_string()).acquire()).unwrap();
     let guards = Vec::from_iter((0..8).map(acquire));
     let session = scenario.wait(store.session(SECOND * 10)).unwrap();
+    let leader = scenario.wait(store.election("e").campaign("")).unwrap();
     let _plain = overload(&store, 0);
     let fenced = Vec::from_iter(guards.iter().map(|guard| overload(guard.store(), 0)));
     assert_eq!(Vec::from_iter(fenced.iter().map(Vec::len)), [8, 4, 2, 1, 1, 0, 0, 0]);
+    assert!(poll_once(&mut leader.store().put("k", "")).is_pending());
     let mut close = session.close();
     assert!(poll_once(&mut close).is_pending());
 }

@@ -163,7 +163,7 @@ fn every_loop_and_guard_sees_the_stop_of_the_handle_that_made_it() {
                     Ok(())
                 }
             };
-            let result = scenario.start(run_outer(outer, store, stop, work));
+            let result = scenario.start(run_outer(outer, store.clone(), stop, work));
 
             let case = format!("{inner:?} in {outer:?} on {host:?}");
             scenario.run(MS * 1800);
@@ -171,6 +171,11 @@ fn every_loop_and_guard_sees_the_stop_of_the_handle_that_made_it() {
             scenario.run(MS * 400);
             assert_eq!(returns.load(Ordering::Relaxed), 1, "{case}");
             assert!(matches!(*result.lock(), Some(Ok(()))), "{case}");
+
+            // Only work that has looked at the stop itself knows whether its job is done.
+            let is_done = matches!(inner, Inner::Hold | Inner::Guard | Inner::Claim);
+            let ready = scenario.wait(store.queue("outer").counts()).unwrap().ready;
+            assert_eq!(ready, u64::from(matches!(outer, Outer::Job) && !is_done), "{case}");
         }
     }
 }
@@ -294,4 +299,25 @@ fn a_leader_runs_again_if_only_its_worker_has_seen_the_warning() {
     scenario.run(ttl / 8 - SECOND * 2);
     let status = handle.status();
     assert_eq!((status.gains, status.is_held, status.errors), (2, true, 0));
+}
+
+/// REC-74: Neither work looks at the warning, which a late renewal then makes needless.
+#[test]
+fn an_inner_hold_that_finishes_does_not_repeat_the_outer_work() {
+    let scenario = Scenario::of(builder(7));
+    let ttl = SECOND * 80;
+    let cluster = scenario.cluster.clone();
+    let hold = Host::Follower.store(&scenario).lock("outer").hold(async move |guard| {
+        cluster.clock().sleep(ttl - SECOND * 4).await;
+        guard.store().lock("inner").hold(async |_| Ok::<_, Error>(())).await
+    });
+    let handle = hold.handle();
+    let result = scenario.start(hold.ttl(ttl));
+    scenario.run(SECOND);
+    Host::Follower.cut_off(&scenario);
+    scenario.run(ttl - ttl / 8);
+    scenario.cluster.heal();
+    scenario.run(ttl / 8);
+    assert!(matches!(*result.lock(), Some(Ok(Some(Some(()))))));
+    assert_eq!(handle.status().gains, 1);
 }

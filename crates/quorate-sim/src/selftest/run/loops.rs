@@ -13,7 +13,7 @@
 //! | `member missed` | A process that returns soon after an outage stays in all lists of a group. |
 //! | `wrong members` | About a TTL after an outage, the lists have exactly the living processes. |
 //! | `view stale` | Watchers, observers and caches show the final state. |
-//! | `stop ignored` | A loop returns after it was stopped, and takes no new work after an outer stop. |
+//! | `stop ignored` | A loop returns after a stop, and takes no work after an outer one. |
 //! | `log not quiet` | Without loops, the log receives only the upkeep of the cluster. |
 //! | `disconnect failed` | Every client can disconnect in the end. |
 //!

@@ -28,10 +28,12 @@ impl Scenario {
 /// REC-95: The timeouts of the lagging member are below its lag, or above it.
 #[test]
 fn a_lagging_member_does_not_keep_a_lock_from_the_others() {
-    for (lag_ms, timeout_ms) in
-        [(3000, 2000), (3000, 5000), (3000, 20_000), (1500, 5000), (900, 700)]
+    let cases = [(3000, 2000), (3000, 5000), (3000, 20_000), (1500, 5000), (900, 700)];
+    for (seed, (lag_ms, timeout_ms)) in
+        sample(8, 0..8).flat_map(|seed| cases.map(|case| (seed, case)))
     {
-        let scenario = Scenario::of(builder(7));
+        // The links keep their order. A rejected append would cost the member two further lags.
+        let scenario = Scenario::of(builder(seed).faults(Faults::none().delay(MS..MS)));
         let [lagging, healthy] = &scenario.others;
         scenario.delay_messages_to(lagging, MS * lag_ms);
         let request = |name: &str, timeout| {

@@ -24,7 +24,8 @@ pub struct StoreLimits {
     /// [`Config::max_request_bytes`](crate::Config::max_request_bytes).
     pub max_request_bytes: usize,
     /// The maximum number of conditions of a transaction, and of operations in each branch: see
-    /// [`Config::max_txn_ops`](crate::Config::max_txn_ops).
+    /// [`Config::max_txn_ops`](crate::Config::max_txn_ops). The release of a lock or the ack of a
+    /// job counts as one operation.
     pub max_txn_ops: usize,
     /// The shortest TTL of a [lease](Store::grant). A shorter one is raised to it.
     pub min_ttl: Duration,

@@ -9,7 +9,7 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt, TryFutureExt, future};
+use futures_util::{FutureExt, StreamExt, future};
 use tracing::Instrument;
 
 use super::Queue;
@@ -21,7 +21,7 @@ use super::job::{HeldClaim, Job};
 use super::registration::register;
 use super::supply::{JobSupply, PendingAck};
 use crate::api::call::CallContext;
-use crate::api::{ReservedKind, StopSource, run_fenced};
+use crate::api::{ReservedKind, StopSource, run_fenced, run_unless};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSlot;
 use crate::coordination::name::ObjectName;
@@ -132,7 +132,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
                 failure_log: Arc::clone(&log),
                 threads: threads.clone(),
             };
-            worker.serve(new_work.clone()).map_err(TenureError::Role)
+            worker.serve(new_work.clone())
         });
         // Wait for the acks beyond the grace period, because closing the session can overtake them.
         role.when_overdue(OverdueAction::AwaitTenure)
@@ -190,12 +190,12 @@ impl<T: ?Sized> Worker<T> {
     async fn serve<F: AsyncFnOnce(Job<T>) -> Result<(), E>, E: Display>(
         self,
         new_work: impl Fn(Option<Duration>) -> F,
-    ) -> Result<()> {
+    ) -> Result<(), TenureError<Error>> {
         let Self { queue, tenure, failure_log, .. } = &self;
         let WorkerSettings { concurrency, claims } = self.settings;
         if !(1..=MAX_CONCURRENCY).contains(&concurrency) {
             let text = format!("the concurrency is {concurrency} (limit 1 to {MAX_CONCURRENCY})");
-            return Err(Error::invalid(text));
+            return Err(Error::invalid(text).into());
         }
         let context = CallContext::new(queue.store.clone()).for_retries();
         let session_ref = tenure.session_ref.clone();
@@ -211,9 +211,10 @@ impl<T: ?Sized> Worker<T> {
             let _ = future::join3(registration, summaries, self.start_threads()).await;
             future::pending().await
         };
-        let jobs = self.run_jobs(&consumer, || new_work(claims.time_limit));
-        let run = async { future::select(pin!(upkeep), pin!(jobs)).await.factor_first().0 };
-        run_fenced(&queue.store, run).await
+        let jobs = pin!(self.run_jobs(&consumer, || new_work(claims.time_limit)));
+        // The upkeep ends only with the loss of a fence.
+        let ended = run_unless(run_fenced(&queue.store, upkeep), jobs).await;
+        Ok(ended.unwrap_or_else(|lost| lost)?)
     }
 
     async fn start_threads(&self) -> Result<()> {

@@ -131,7 +131,12 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// `hold` is the exception, because stopping work may need a lock for its last write. It still
 /// waits for the lock and runs its work, which sees the stop. It then returns the result of that
-/// run, or [`Lost`](crate::ErrorKind::Lost), instead of running the work again.
+/// run, or [`Lost`](crate::ErrorKind::Lost), instead of running the work again. `acquire` and
+/// `claim` keep waiting too. To end such a wait with the stop, use `until` or select on
+/// [`stopping`](crate::lock::LockGuard::stopping).
+///
+/// A spawned task can have three levels of loops. For more, add `#![recursion_limit = "256"]` to
+/// your crate.
 ///
 /// # Work that blocks
 ///

@@ -9,7 +9,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either, select};
 
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
@@ -310,13 +309,18 @@ where
             OverdueAction::AwaitTenure => contact_lost(store).await,
         }
     };
+    let watched = run_unless(report_polls(store, &watchdog, options.stall_timeout), cutoff);
+    let interruption = run_unless(session_lost(&control, &session_ref), watched);
+    // Wrap the work only once. The compiler limits the depth of a future that must be `Send`, and
+    // nested loops add up.
+    let served = pin!(serve(tenure));
     // Read `stop` when the work ends, before the session closes. Otherwise a resignation during the
     // close would turn `Finished` into `Stopped`, and the loop would run the finished work again.
-    let served = run_unless(cutoff, serve(tenure));
-    let served = Box::pin(served.map(|served| TenureEnd::of_work(served.ok(), &stop)));
-    let watched = run_unless(report_polls(store, &watchdog, options.stall_timeout), served);
-    let end = run_unless(session_lost(&control, &session_ref), watched).await;
-    end.flatten().unwrap_or_else(|error| TenureEnd::Failed(error.into()))
+    match run_unless(interruption, served).await.map_err(Result::flatten) {
+        Ok(result) => TenureEnd::of_work(Some(result), &stop),
+        Err(Ok(())) => TenureEnd::of_work(None, &stop),
+        Err(Err(error)) => TenureEnd::Failed(error.into()),
+    }
 }
 
 /// Waits until the session is lost. For work that has released its role, waits until the backend

@@ -321,3 +321,24 @@ fn an_inner_hold_that_finishes_does_not_repeat_the_outer_work() {
     assert!(matches!(*result.lock(), Some(Ok(Some(Some(()))))));
     assert_eq!(handle.status().gains, 1);
 }
+
+/// The compiler limits the depth of a future when it checks `Send`.
+#[test]
+fn a_spawned_task_can_have_three_levels_of_loops() {
+    let scenario = Scenario::of(builder(7));
+    let store = Host::Follower.store(&scenario);
+    scenario.wait(store.queue("q").enqueue("")).unwrap();
+    let reader = store.clone();
+    scenario.cluster.spawn(async move {
+        let lead = store.election("e").lead("", async |leader| {
+            let worker = leader.store().queue("q").work(async |job| {
+                job.store().lock("l").hold(async |guard| guard.store().put("k", "").await).await?;
+                Ok::<_, Error>(())
+            });
+            worker.await
+        });
+        lead.await.unwrap();
+    });
+    scenario.run(SECOND);
+    assert!(scenario.wait(reader.get("k")).unwrap().kv.is_some());
+}

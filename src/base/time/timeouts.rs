@@ -143,6 +143,9 @@ pub const NO_YIELDING: Factor = ONE.times(30);
 /// A worker leaves a retry to other workers until one job has stayed first for this time. It covers
 /// the two commits that the last attempt of a job needs.
 pub const RETRY_WAIT: Factor = ONE.times(1);
+/// A failing worker leaves the last attempt of a job to busy workers, until that job has stayed
+/// first for this time.
+pub const LAST_ATTEMPT_WAIT: Factor = ONE.times(60);
 
 // ---- a client
 

@@ -60,6 +60,7 @@ pub(super) struct JobWaiters {
     enqueued: BTreeMap<Bytes, usize>,
     check_interval: Duration,
     retry_wait: Duration,
+    last_attempt_wait: Duration,
     next_check: Instant,
 }
 
@@ -82,11 +83,13 @@ struct HeldBackWorkers {
     wait: Option<RetryWait>,
 }
 
-/// The current period of a wait for other workers.
+/// A wait for other workers.
 struct RetryWait {
+    /// When the workers have last had a chance to continue.
     since: Instant,
-    /// The id of the job that was first when the period began.
+    /// The id of the first ready job.
     first_ready: Option<Vec<u8>>,
+    first_since: Instant,
 }
 
 pub(super) enum JobWaiter {
@@ -126,6 +129,7 @@ impl JobWaiters {
         Self {
             check_interval: timeouts::JOB_CHECK.of(election_timeout),
             retry_wait: timeouts::RETRY_WAIT.of(election_timeout),
+            last_attempt_wait: timeouts::LAST_ATTEMPT_WAIT.of(election_timeout),
             ..Self::default()
         }
     }
@@ -237,13 +241,22 @@ impl JobWaiters {
         let mut ended = Vec::new();
         for (name, held) in &mut self.held_back {
             let first = machine.jobs().first_claimable(name);
-            if let Some(wait) = held.wait.take_if(|wait| now.since(wait.since) >= self.retry_wait) {
-                let is_stuck = first.is_some() && first == wait.first_ready.as_deref();
-                let end = if is_stuck { RetryWaitEnd::Stuck } else { RetryWaitEnd::Trial };
-                ended.push((name.clone(), end));
+            let new = || RetryWait { since: now, first_ready: None, first_since: now };
+            let wait = held.wait.get_or_insert_with(new);
+            if first != wait.first_ready.as_deref() {
+                wait.first_ready = first.map(Vec::from);
+                wait.first_since = now;
             }
-            held.wait
-                .get_or_insert_with(|| RetryWait { since: now, first_ready: first.map(Vec::from) });
+            if first.is_none() || now.since(wait.since) < self.retry_wait {
+                continue;
+            }
+            wait.since = now;
+            let end = match now.since(wait.first_since) {
+                stuck_for if stuck_for >= self.last_attempt_wait => RetryWaitEnd::Overdue,
+                stuck_for if stuck_for >= self.retry_wait => RetryWaitEnd::Stuck,
+                _ => RetryWaitEnd::Progress,
+            };
+            ended.push((name.clone(), end));
         }
         ended
     }

@@ -253,7 +253,7 @@ fn a_failing_worker_beside_a_busy_one_neither_spins_nor_keeps_jobs_waiting() {
     workers.add(Host::Member(1), 1, Work::Takes(HOUR));
     workers.enqueue(1, SECOND);
     workers.options.slots = 8;
-    let repair = workers.scenario.cluster.clock().now() + SECOND / 4;
+    let repair = workers.scenario.cluster.clock().now() + SECOND * 4;
     workers.add(Host::Member(0), 1, Work::FailsUntil(repair));
     workers.enqueue(3, MILLISECOND * 10);
     let queue = workers.store(Host::Member(0)).queue("q");
@@ -263,7 +263,7 @@ fn a_failing_worker_beside_a_busy_one_neither_spins_nor_keeps_jobs_waiting() {
         workers.scenario.wait(queue.enqueue("").priority(1)).unwrap();
     }
     workers.scenario.wait(queue.resume()).unwrap();
-    workers.scenario.run(SECOND * 3);
+    workers.scenario.run(SECOND * 5);
     let counts = workers.scenario.wait(queue.counts()).unwrap();
     assert_eq!((counts.ready, counts.delayed, counts.claimed), (0, 0, 1));
 }
@@ -284,12 +284,28 @@ fn a_repaired_worker_returns_to_a_backlog_of_its_retries() {
 /// JOB-36
 #[test]
 fn the_trials_of_a_broken_worker_kill_no_job() {
-    for max_attempts in [2, 3] {
-        let mut workers = Workers::new(Options { max_attempts, ..OPTIONS });
-        workers.add(Host::Member(1), 1, Work::Takes(SECOND / 4));
-        workers.add(Host::Member(0), 1, Work::Fails);
-        workers.enqueue(40, Duration::ZERO);
-        workers.scenario.run(SECOND * 12);
-        assert_eq!(workers.dead_letters(), 0, "{max_attempts}");
+    for (jobs, slots, span) in [(40, 1, SECOND / 4), (30, 1, SECOND * 3 / 2), (30, 4, SECOND * 5)] {
+        for max_attempts in [2, 3] {
+            let mut workers = Workers::new(Options { slots, max_attempts, ..OPTIONS });
+            workers.add(Host::Member(0), 1, Work::Fails);
+            workers.add(Host::Member(1), 1, Work::Takes(span));
+            workers.add(Host::ClientOf(2), 1, Work::Takes(span));
+            workers.enqueue(jobs, Duration::ZERO);
+            workers.scenario.run(SECOND * 25);
+            assert_eq!(workers.dead_letters(), 0, "{span:?}, {max_attempts} attempts");
+        }
     }
+}
+
+/// JOB-36
+#[test]
+fn a_last_attempt_waits_a_minute_for_a_worker_that_stays_busy() {
+    let mut workers = Workers::new(Options { max_attempts: 4, ..OPTIONS });
+    workers.add(Host::Member(1), 1, Work::Takes(HOUR));
+    workers.enqueue(1, SECOND);
+    workers.add(Host::Member(0), 1, Work::Fails);
+    workers.enqueue(1, SECOND * 70);
+    let pauses = workers.pauses();
+    assert_eq!(pauses.len(), 4);
+    assert!((SECOND * 60..SECOND * 64).contains(&pauses[3]), "{pauses:?}");
 }

@@ -10,7 +10,7 @@
 //!   alternate between the workers would cut every batch short.
 //! - The worker itself is *failing*, and the other one is not. Such a worker also waits for a busy
 //!   worker, and in a backlog. Only a success shows that it works again, so after each wait it gets
-//!   one job as a *trial*, but never the last attempt of a job.
+//!   one job as a *trial*. That is the last attempt of a job only if the queue has long stood still.
 
 use std::collections::BTreeMap;
 
@@ -60,17 +60,28 @@ pub(super) struct WorkerHealth {
     streak: u8,
     /// Whether a retry has waited for this worker in vain since its last claim or ack.
     is_absent: bool,
-    /// Whether the worker may claim one job although it is failing.
-    has_trial: bool,
+    trial: Trial,
+}
+
+/// Whether a worker may claim one job although it is failing.
+#[derive(Clone, Copy, Debug, Default)]
+enum Trial {
+    #[default]
+    None,
+    ExceptLastAttempt,
+    AnyAttempt,
 }
 
 /// Why the held-back workers of a queue have waited long enough.
 #[derive(Clone, Copy, Debug)]
 pub enum RetryWaitEnd {
-    /// No worker takes the first job. No retry waits for a worker until it claims or acknowledges.
-    Stuck,
     /// The other workers make progress. Each failing worker gets a trial.
-    Trial,
+    Progress,
+    /// No worker takes the first job. So in addition, no retry waits for a worker with a free slot
+    /// until that worker claims or acknowledges.
+    Stuck,
+    /// The queue has been stuck for so long that a trial may be the last attempt of a job.
+    Overdue,
 }
 
 /// How recently a worker was involved in a failure of a job. The lowest rank is preferred.
@@ -162,10 +173,13 @@ impl WorkerShares {
         end: RetryWaitEnd,
     ) {
         for worker in self.0.get_mut(queue).into_iter().flat_map(|all| all.workers.values_mut()) {
-            match end {
-                RetryWaitEnd::Stuck => worker.health.is_absent = true,
-                RetryWaitEnd::Trial => worker.health.has_trial = worker.health.is_failing(),
-            }
+            let health = &mut worker.health;
+            health.is_absent |= !matches!(end, RetryWaitEnd::Progress);
+            health.trial = match end {
+                _ if !health.is_failing() => Trial::None,
+                RetryWaitEnd::Progress | RetryWaitEnd::Stuck => Trial::ExceptLastAttempt,
+                RetryWaitEnd::Overdue => Trial::AnyAttempt,
+            };
         }
     }
 
@@ -177,7 +191,9 @@ impl WorkerShares {
 impl WorkerHealth {
     pub(super) fn on_claim(&mut self, jobs: usize) {
         self.is_absent = false;
-        self.has_trial &= jobs == 0;
+        if jobs > 0 {
+            self.trial = Trial::None;
+        }
     }
 
     fn is_failing(&self) -> bool {
@@ -208,11 +224,14 @@ impl StateMachine {
             })
         };
 
+        let is_busy =
+            |other: &Candidate<'_>| free_slots(leases, other.lease, other.share.slots) == 0;
         let others = shares.by_claimed.iter().map(|(_, other)| *other);
         let others = others.filter(|other| *other != lease).take(MAX_CANDIDATES);
         let (failing, mut preferred): (Vec<_>, Vec<_>) = others
             .filter_map(|other| shares.candidate(other, leases))
-            .filter(|other| !other.share.health.is_absent)
+            // A busy worker could not have taken the retry, so the wait says nothing about it.
+            .filter(|other| !other.share.health.is_absent || is_busy(other))
             .partition(|other| other.share.health.is_failing());
         if is_failing {
             // Claims of the others can commit first, and so move later jobs to the front.
@@ -226,11 +245,15 @@ impl StateMachine {
                 let is_at_last_attempt = |id| {
                     shares.failed_jobs.0.get(&hash(id)).is_some_and(|job| job.is_at_last_attempt)
                 };
-                return usize::from(own.share.health.has_trial && !reached.any(is_at_last_attempt));
+                return match own.share.health.trial {
+                    Trial::None => 0,
+                    Trial::ExceptLastAttempt => usize::from(!reached.any(is_at_last_attempt)),
+                    Trial::AnyAttempt => 1,
+                };
             }
             preferred = failing;
         }
-        preferred.retain(|other| free_slots(leases, other.lease, other.share.slots) > 0);
+        preferred.retain(|other| !is_busy(other));
         find_retry(if has_backlog { 0 } else { max_jobs }, &preferred).unwrap_or(max_jobs)
     }
 

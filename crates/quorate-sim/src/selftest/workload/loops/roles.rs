@@ -4,6 +4,7 @@ use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::FutureExt;
 use futures_util::future::try_join;
 
 use super::NAME;
@@ -166,7 +167,9 @@ impl TurnTaker {
         if !workload.plan.has_nested_loops {
             return turn.await;
         }
-        try_join(turn, self.hosted.run_nested_loops(guard)).await.map(drop)
+        // An error of the last write must not drop the turn, which its witness would report.
+        let nested = self.hosted.run_nested_loops(guard).map(|_| Ok(()));
+        try_join(turn, nested).await.map(drop)
     }
 
     async fn write_and_resign(&self, guard: &LockGuard) -> Result<()> {

@@ -10,7 +10,7 @@
 //!   alternate between the workers would cut every batch short.
 //! - The worker itself is *failing*, and the other one is not. Such a worker also waits for a busy
 //!   worker, and in a backlog. Only a success shows that it works again, so after each wait it gets
-//!   one job as a *trial*. That is the last attempt of a job only if the queue has long stood still.
+//!   one job as a *trial*. That is the last attempt of a job only if the queue is long stuck.
 
 use std::collections::BTreeMap;
 

@@ -260,10 +260,13 @@ fn a_failing_worker_beside_a_busy_one_neither_spins_nor_keeps_jobs_waiting() {
     workers.scenario.wait(queue.pause()).unwrap();
     workers.scenario.run(SECOND * 2);
     for _ in 0..5 {
-        workers.scenario.wait(queue.enqueue("").priority(1)).unwrap();
+        workers.scenario.wait(queue.enqueue("").priority(-1)).unwrap();
     }
+    let before = workers.scenario.applied_entries();
     workers.scenario.wait(queue.resume()).unwrap();
     workers.scenario.run(SECOND * 5);
+    let entries = workers.scenario.applied_entries() - before;
+    assert!(entries < 50, "{entries} log entries");
     let counts = workers.scenario.wait(queue.counts()).unwrap();
     assert_eq!((counts.ready, counts.delayed, counts.claimed), (0, 0, 1));
 }

@@ -131,6 +131,8 @@ pub(crate) fn bootstrap(cluster: &Cluster, arguments: &ArgMatches, out: &mut Out
             format!("{name} may have bootstrapped a cluster: check `quorate status` before a retry")
         } else if let Some(path) = path.filter(|_| error.is_corrupt()) {
             format!("{name} did not bootstrap a cluster, because {} is corrupt", path.display())
+        } else if error.kind() == ErrorKind::ClusterExists {
+            format!("{name} has refused")
         } else {
             format!("{name} did not bootstrap a cluster")
         };

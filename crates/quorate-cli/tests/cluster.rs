@@ -231,7 +231,7 @@ fn an_operator_bootstraps_inspects_manages_and_restores_a_cluster() {
     cluster.check("bootstrap --node a --above-revision 9000000000000000000", 2, "is too high");
     cluster.check("bootstrap --node a", 0, "a has bootstrapped");
     cluster.wait_for("members --json", r#""role":"voter""#, 3);
-    cluster.check("bootstrap --node b", 2, "did not bootstrap a cluster");
+    cluster.check("bootstrap --node b", 2, "b has refused: cannot bootstrap a cluster");
     bad_connections_get_clear_errors(&cluster);
     keys_are_written_and_watched(&cluster);
     groups_and_clients_are_listed(&cluster);

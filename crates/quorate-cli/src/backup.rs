@@ -31,11 +31,13 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let name = output.file_name().unwrap_or_default();
     let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
     let file = file.with_context(failed)?;
+    let mut ends_early = None;
     let written = if arguments.contains_id("path") {
-        // Do not keep the loaded state beyond this statement, because verifying the backup needs
-        // the same amount of memory again.
-        let rescue = commands::load(arguments, commands::INPUT, out)?.write_backup(file.as_file());
-        rescue.map(Some).map_err(anyhow::Error::from)
+        // Do not keep the loaded state beyond this block, because verifying the backup needs the
+        // same amount of memory again.
+        let state = commands::load(arguments, commands::INPUT, out)?;
+        ends_early = Some(commands::early_end(arguments, state.status()).is_some());
+        state.write_backup(file.as_file()).map(Some).map_err(anyhow::Error::from)
     } else {
         Cluster::new(arguments)?.on_node(out, |_, node| {
             let mut file = file.as_file();
@@ -61,7 +63,7 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         format!("{} exists, but the sync of its directory has failed", output.display())
     })?;
 
-    out.record(rows::backup(&backup, rescue.as_ref()));
+    out.record(rows::backup(&backup, rescue.as_ref(), ends_early));
     if rescue.is_some_and(|rescue| rescue.is_history_lost) {
         out.note(
             "warning: a value is lost, so the backup has no history and lacks the `lost_keys`",

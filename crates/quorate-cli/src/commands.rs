@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use clap::ArgMatches;
 use quorate::admin::Overview;
-use quorate::inspect::{InspectOptions, Inspector, LockEntry, StateQuery, StateRow, StoredState};
+use quorate::inspect::{
+    InspectOptions, Inspector, LockEntry, StateQuery, StateRow, StoredState, StoredStatus,
+};
 use quorate::{Bytes, Index, KeyRange, Revision};
 
 use crate::cluster::Cluster;
@@ -216,24 +218,32 @@ pub(crate) fn load(
     for corruption in &status.corruption {
         out.note(format_args!("warning: {corruption}"));
     }
-    if let (Some(directory), Some(summary)) = (&status.directory, &status.state) {
-        let applied = summary.applied;
-        let last = directory.last_index;
-        let ends = format!("warning: the state of {path} ends at log entry {applied}");
-        if applied < directory.committed {
-            out.note(format_args!("{ends} of {last}, because of the corruption"));
-        } else if applied < last && !arguments.get_flag("uncommitted") {
-            out.note(format_args!(
-                "{ends} of {last}, so it may lack acknowledged writes: add --uncommitted"
-            ));
-        } else if directory.is_log_cut || applied > last {
-            out.note(format_args!("{ends}: later entries may be lost"));
-        }
-        if directory.is_diverged || directory.is_outdated {
-            out.note(format_args!("warning: {path} is marked as diverged or outdated"));
-        }
+    if let Some(end) = early_end(arguments, status) {
+        out.note(format_args!("warning: the state of {path} ends at {end}"));
+    }
+    let directory = status.directory.as_ref();
+    if directory.is_some_and(|directory| directory.is_diverged || directory.is_outdated) {
+        out.note(format_args!("warning: {path} is marked as diverged or outdated"));
     }
     Ok(state)
+}
+
+/// Says where and why a loaded state ends, if it may lack writes that its directory has logged.
+pub(crate) fn early_end(arguments: &ArgMatches, status: &StoredStatus) -> Option<String> {
+    let directory = status.directory.as_ref()?;
+    let applied = status.state.as_ref()?.applied;
+    let last = directory.last_index;
+    if applied < directory.committed {
+        Some(format!("log entry {applied} of {last}, because of the corruption"))
+    } else if applied < last && !arguments.get_flag("uncommitted") {
+        Some(format!(
+            "log entry {applied} of {last}, so it may lack acknowledged writes: add --uncommitted"
+        ))
+    } else if directory.is_log_cut || applied > last {
+        Some(format!("log entry {applied}: later entries may be lost"))
+    } else {
+        None
+    }
 }
 
 pub(crate) fn range(arguments: &ArgMatches) -> KeyRange {

@@ -381,7 +381,7 @@ pub(crate) fn difference(difference: &KeyDifference) -> Row {
     ]
 }
 
-pub(crate) fn backup(backup: &Backup, rescue: Option<&Rescue>) -> Row {
+pub(crate) fn backup(backup: &Backup, rescue: Option<&Rescue>, ends_early: Option<bool>) -> Row {
     vec![
         ("cluster", text(&backup.cluster)),
         ("applied", Number(backup.applied.get())),
@@ -389,6 +389,7 @@ pub(crate) fn backup(backup: &Backup, rescue: Option<&Rescue>) -> Row {
         ("compacted", optional(backup.compacted, revision)),
         ("keys", Number(backup.keys)),
         ("file_bytes", Size(backup.file_bytes)),
+        ("ends_early", optional(ends_early, Flag)),
         ("history_lost", Flag(rescue.is_some_and(|rescue| rescue.is_history_lost))),
         (
             "lost_keys",

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate::{Config, LocalNetwork, Node, Op};
+use quorate::{Config, LocalCluster, LocalNetwork, Node, Op};
+use quorate_tcp::internals::wait_until;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -60,7 +61,7 @@ fn commands_read_find_corruption_and_rescue() {
     check(root, "diff b a", 1, "added");
     check(root, "backup a b", 2, "exists");
     check(root, "backup a a/snap/c", 2, "inside");
-    check(root, "backup a c", 0, "keys");
+    check(root, "backup a c --json", 0, r#""ends_early":false"#);
     check(root, "diff a c", 0, "");
 
     for (path, intact) in files(root).into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
@@ -84,6 +85,7 @@ fn commands_read_find_corruption_and_rescue() {
         } else if offset == 4096 {
             check(root, "keys a", 1, "salvage");
             check(root, "status a", 1, "revision");
+            check(root, "backup a g --salvage --json", 0, r#""ends_early":true"#);
         }
         fs::write(&path, intact).unwrap();
     }
@@ -125,6 +127,32 @@ fn options_select_the_log_the_revision_and_the_keys() {
     check("--json get a k/1 --raw", 2, "cannot be used with");
     check("backup a -", 2, "name a file");
     crate::check(root, "backup a b --salvage --wal-dir typo", 2, "cannot list");
+}
+
+#[test]
+fn a_backup_says_if_it_leaves_out_uncommitted_entries() {
+    // The Raft leader must not step down before it has appended the entry.
+    let cluster = LocalCluster::open_with(2, |config| config.election_timeout(MINUTE / 3));
+    let cluster = cluster.wait().unwrap();
+    let leader = cluster.wait_leader(MINUTE).wait().unwrap();
+    cluster.crash(1 - leader).wait().unwrap();
+    let store = cluster.store(leader).unwrap();
+    let writer = std::thread::spawn(move || store.put("late", [b'U'; 1000].to_vec()).wait());
+    wait_until(|| {
+        let segments = fs::read_dir(cluster.dir(leader).join("wal")).unwrap();
+        let mut files = segments.filter_map(|entry| fs::read(entry.ok()?.path()).ok());
+        files.any(|bytes| bytes.windows(100).any(|window| window == [b'U'; 100]))
+    });
+    cluster.crash(leader).wait().unwrap();
+    writer.join().unwrap().unwrap_err();
+
+    let temporary = tempfile::tempdir().unwrap();
+    let root = temporary.path();
+    fs::rename(cluster.dir(leader), root.join("a")).unwrap();
+    check(root, "get a late", 1, "may lack acknowledged writes: add --uncommitted");
+    check(root, "backup a c --json", 0, r#""ends_early":true"#);
+    check(root, "backup a d --json --uncommitted", 0, r#""ends_early":false"#);
+    check(root, "get d late", 0, "UUUU");
 }
 
 /// Returns a folder in which the member `a` has written and closed.

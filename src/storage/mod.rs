@@ -92,7 +92,7 @@ pub use snapshot::{
     IncomingSnapshot, SnapshotFileId, SnapshotHeader, SnapshotInfo, SnapshotReader, SnapshotStore,
     encode_snapshot, read, save,
 };
-pub use wal::{LogRoom, Wal, WalStats};
+pub use wal::{LogRoom, Wal, WalStats, log_growth_bytes};
 use wal::{LogStart, RecoveredLog, WalConfig};
 
 const SNAPSHOT_DIR: &str = "snap";

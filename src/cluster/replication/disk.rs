@@ -75,7 +75,8 @@ pub enum DiskSpace {
     /// The next snapshot fits, but less than `disk_margin_bytes` would remain. The member refuses
     /// writes from its callers if they add data.
     Low,
-    /// Less than a quarter of `disk_margin_bytes` would remain after the next snapshot.
+    /// Less than an eighth of `disk_margin_bytes` would remain after the next snapshot, if the log
+    /// grew once more.
     Exhausted,
 }
 
@@ -240,9 +241,11 @@ impl DiskState {
         // alternate.
         let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
         self.needed_bytes = needed_bytes;
-        self.spare_bytes = Some(free_bytes.saturating_sub(snapshot_bytes + margin / 8));
+        // If the log took the room of the snapshot, the member could never free any space again.
+        let reserved_bytes = snapshot_bytes + cx.settings.log_growth_bytes;
+        self.spare_bytes = Some(free_bytes.saturating_sub(reserved_bytes));
         self.space = match free_bytes {
-            free if free < snapshot_bytes + margin / 4 => DiskSpace::Exhausted,
+            free if free < reserved_bytes + margin / 8 => DiskSpace::Exhausted,
             free if free < needed_bytes => DiskSpace::Low,
             free if free < 4 * snapshot_bytes + 2 * margin => DiskSpace::Tight,
             _ => DiskSpace::Ample,

@@ -26,6 +26,8 @@ pub struct ReplicationSettings {
     pub snapshot_catchup_entries: u64,
     /// The space that a disk keeps free in addition to the space for the next snapshot.
     pub disk_margin_bytes: u64,
+    /// The space that the log can take for one small write, because its files grow in steps.
+    pub log_growth_bytes: u64,
     pub value_memory_bytes: u64,
     /// The size of the unsaved values from which callers wait for the running snapshot.
     pub throttle_bytes: u64,
@@ -125,6 +127,7 @@ pub fn test_settings() -> ReplicationSettings {
         snapshot_count: 0,
         snapshot_log_bytes: 0,
         disk_margin_bytes: 0,
+        log_growth_bytes: 0,
         snapshot_catchup_entries: 0,
         value_memory_bytes: 0,
         throttle_bytes: u64::MAX,

@@ -19,6 +19,7 @@ use crate::requests::Limits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::{
     DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions, UnmergedFlag,
+    log_growth_bytes,
 };
 
 use super::SnapshotWorker;
@@ -275,6 +276,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         snapshot_count: config.snapshot_count,
         snapshot_log_bytes: config.effective_snapshot_log_bytes(),
         disk_margin_bytes: config.disk_margin_bytes(),
+        log_growth_bytes: log_growth_bytes(config.segment_bytes),
         snapshot_catchup_entries: config.snapshot_catchup_entries,
         value_memory_bytes: config.effective_value_memory_bytes(),
         throttle_bytes: config.throttle_bytes(),

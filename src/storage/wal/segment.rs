@@ -332,6 +332,16 @@ pub(super) struct Segment {
 const ALLOCATION_STEP_BYTES: u64 = 1 << 20;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
+fn step_bytes(segment_bytes: u64) -> u64 {
+    segment_bytes.clamp(1, ALLOCATION_STEP_BYTES).next_multiple_of(SECTOR_BYTES as u64)
+}
+
+/// Returns the disk space that a small write can make the log take. The worst case is a new
+/// segment, which has one step for its first records and one for its reserve.
+pub fn log_growth_bytes(segment_bytes: u64) -> u64 {
+    2 * step_bytes(segment_bytes)
+}
+
 /// Whether the log has room for new records, and for the reserve of free space after them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogRoom {
@@ -356,9 +366,7 @@ impl Segment {
             allocated_end: size,
             synced_allocated_end: size,
             reserve_end: 0,
-            step_bytes: segment_bytes
-                .clamp(1, ALLOCATION_STEP_BYTES)
-                .next_multiple_of(SECTOR_BYTES as u64),
+            step_bytes: step_bytes(segment_bytes),
             highest: closed.highest,
         })
     }

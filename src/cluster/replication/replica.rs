@@ -400,7 +400,7 @@ impl RaftReplica {
         StateCheckHandler::new(serving, self).tick();
         SnapshotHandler::new(serving, self).report_disk();
 
-        self.snapshots.tick(&mut serving.cx);
+        self.snapshots.tick(&mut serving.cx, serving.machine.mvcc());
         self.client_responses.expire(serving.cx.now);
 
         let has_period_ended = LogCacheHandler::new(serving, self).discard_old();

@@ -528,8 +528,9 @@ fn a_lock_that_waits_for_room_ends_in_time_while_its_member_closes() {
 /// DUR-23. With odd seeds, a second disk fills up while the first member lags.
 #[test]
 fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
-    // With seed 44, the log needs a new segment when the disk is nearly full.
-    for seed in (0..repetitions(40)).chain([44]) {
+    // With seed 44, the log needs a new segment when the disk is nearly full. With seed 287, the
+    // Raft leader takes a snapshot before its GC has freed all deleted keys.
+    for seed in (0..repetitions(40)).chain([44, 287]) {
         let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(32 << 10);
         let mut neighborhood = Neighborhood::new(seed, |builder| builder.config(small));
         let disks =

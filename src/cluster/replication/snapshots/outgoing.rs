@@ -235,7 +235,7 @@ impl Snapshots {
     }
 
     /// Repeats the offers of idle transfers, and ends transfers that stay idle.
-    pub fn tick(&mut self, cx: &mut Context) {
+    pub fn tick(&mut self, cx: &mut Context, mvcc: &Mvcc) {
         let now = cx.now;
         let give_up_timeout = cx.settings.give_up_timeout();
         let mut idle = Vec::new();
@@ -250,6 +250,9 @@ impl Snapshots {
             }
         }
         for to in idle {
+            // The receiver may have no room for this snapshot. If GC has freed records since the
+            // newest snapshot began, another one is smaller.
+            self.is_requested |= mvcc.is_gc_complete() && mvcc.collected() != self.collected;
             self.finish(cx, to, false);
         }
 

@@ -73,7 +73,7 @@ fn a_restarted_receiver_gets_one_window_at_a_time() {
         assert!(complete_reads(&mut snapshots, &mut cx).len() <= 4);
     }
     cx.now = cx.now.after(cx.settings.retry_interval());
-    snapshots.tick(&mut cx);
+    snapshots.tick(&mut cx, &Mvcc::new());
     assert!(matches!(*outputs(&mut cx), [Output::Send { .. }]), "a new offer");
     ack(&mut snapshots, &mut cx, 0);
     // Delayed acknowledgements from before the restart do not cause more reads.
@@ -84,7 +84,7 @@ fn a_restarted_receiver_gets_one_window_at_a_time() {
     assert_eq!(complete_reads(&mut snapshots, &mut cx), offsets);
     // After the next offer, only new acknowledgements count.
     cx.now = cx.now.after(cx.settings.retry_interval());
-    snapshots.tick(&mut cx);
+    snapshots.tick(&mut cx, &Mvcc::new());
     ack(&mut snapshots, &mut cx, 1);
     assert_eq!(complete_reads(&mut snapshots, &mut cx).len(), 4);
 }
@@ -106,10 +106,10 @@ fn acknowledgements_that_arrive_together_do_not_shorten_the_timeout() {
     }
 
     cx.now = cx.now.after(window_time);
-    snapshots.tick(&mut cx);
+    snapshots.tick(&mut cx, &Mvcc::new());
     assert!(outputs(&mut cx).is_empty(), "the next window takes as long as the last one");
     cx.now = cx.now.after(window_time);
-    snapshots.tick(&mut cx);
+    snapshots.tick(&mut cx, &Mvcc::new());
     assert!(matches!(*outputs(&mut cx), [Output::Send { .. }]), "a new offer");
 }
 

@@ -1,8 +1,9 @@
-# An alert for each kind of alarm. `quorate status` and the dashboard show the details and the remedy.
+# An alert for each kind of alarm, and for processes that can report none. `quorate status` and the
+# dashboard show the details and the remedy. `for` exceeds an election or the restart of one member.
 #
-# All members report the alarms about their cluster, so these rules merge them. `for` exceeds an
-# election or the restart of one member. A process that is down reports nothing: also alert on the
-# metric `up` of your scrape job.
+# All members report the alarms about their cluster, so these rules merge them. They keep the labels
+# `namespace` and `job`: add any other label by which you route alerts to each list after `by`. If
+# your targets have a label `cluster`, Prometheus renames the id of the cluster to `exported_cluster`.
 groups:
   - name: quorate
     rules:
@@ -12,10 +13,34 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: The node has not found its cluster}
-      - alert: QuorateHalted
-        expr: quorate_alarm{kind="halted"} == 1
+      # This also fires if the targets are gone, so silence it for a day after you delete a cluster.
+      # It spares a cluster whose addresses serve another one, as after a restore. The last line is
+      # for members whose targets have different labels `cluster`.
+      - alert: QuorateClusterDown
+        expr: |
+          group by (namespace, job, cluster, exported_cluster) (
+            last_over_time(quorate_up[1d]) unless on (namespace, job, instance) quorate_up == 1
+          )
+          unless on (cluster, exported_cluster) quorate_up == 1
+          unless on (exported_cluster) quorate_up{exported_cluster!=""} == 1
+        for: 2m
         labels: {severity: critical}
-        annotations: {summary: The node has halted}
+        annotations: {summary: No member of the cluster runs or can be scraped}
+      # A `Replica` exits when its node halts, before a scrape can see the alarm. Its process then
+      # stays down, or keeps restarting.
+      - alert: QuorateHalted
+        expr: |
+          quorate_alarm{kind="halted"} == 1
+          or (
+            up == 0 and up offset 5m and max_over_time(up[5m]) == 0
+            and on (namespace, job, instance) last_over_time(quorate_has_cluster[1d])
+          )
+        labels: {severity: critical}
+        annotations: {summary: "The node has halted, or its process has been down for five minutes"}
+      - alert: QuorateRestarting
+        expr: resets(quorate_log_sync_duration_seconds_count[30m]) > 2
+        labels: {severity: critical}
+        annotations: {summary: "The process keeps restarting, as after each halt of its node"}
       - alert: QuorateNotReady
         expr: quorate_alarm{kind="not_ready"} == 1
         for: 5m
@@ -58,17 +83,17 @@ groups:
         labels: {severity: critical}
         annotations: {summary: A write to the log is overdue}
       - alert: QuorateQuota
-        expr: max by (cluster, kind) (quorate_alarm{kind="quota"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="quota"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations: {summary: The live keys take three quarters of the quota}
       - alert: QuorateMemory
-        expr: max by (cluster, kind) (quorate_alarm{kind="memory"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="memory"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations: {summary: The keys or a catch-up exceed the budget for the memory}
       - alert: QuorateClientLeases
-        expr: max by (cluster, kind) (quorate_alarm{kind="client_leases"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="client_leases"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The leases of a client are near their limit}
@@ -86,32 +111,32 @@ groups:
         labels: {severity: warning}
         annotations: {summary: Calls are slow}
       - alert: QuorateMemberUnavailable
-        expr: max by (cluster, kind) (quorate_alarm{kind="member_unavailable"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="member_unavailable"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: Another member is unavailable}
       - alert: QuorateVoterLagging
-        expr: max by (cluster, kind) (quorate_alarm{kind="voter_lagging"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="voter_lagging"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations: {summary: A voter does not keep up with the writes}
       - alert: QuorateLinkCut
-        expr: max by (cluster, kind) (quorate_alarm{kind="link_cut"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="link_cut"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: Two voters cannot reach each other}
       - alert: QuorateTooFewMembers
-        expr: max by (cluster, kind) (quorate_alarm{kind="too_few_members"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="too_few_members"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The cluster has fewer members than intended voters}
       - alert: QuorateTooFewVoters
-        expr: max by (cluster, kind) (quorate_alarm{kind="too_few_voters"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="too_few_voters"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The cluster intends fewer voters than its members are set to}
       - alert: QuorateZoneAtRisk
-        expr: max by (cluster, kind) (quorate_alarm{kind="zone_at_risk"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="zone_at_risk"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The loss of one zone would stop the cluster}
@@ -134,22 +159,22 @@ groups:
         labels: {severity: warning}
         annotations: {summary: The work of a role keeps failing}
       - alert: QuorateScheduleAhead
-        expr: max by (cluster, kind) (quorate_alarm{kind="schedule_ahead"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="schedule_ahead"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations: {summary: The cursor of a schedule is in the future}
       - alert: QuorateUnclaimedJobs
-        expr: max by (cluster, kind) (quorate_alarm{kind="unclaimed_jobs"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="unclaimed_jobs"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations: {summary: A queue has ready jobs that no worker takes}
       - alert: QuorateStuckJobs
-        expr: max by (cluster, kind) (quorate_alarm{kind="stuck_jobs"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="stuck_jobs"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The workers of a queue hang in their jobs}
       - alert: QuorateDeadJobs
-        expr: max by (cluster, kind) (quorate_alarm{kind="dead_jobs"}) == 1
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="dead_jobs"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations: {summary: A queue has dead jobs}

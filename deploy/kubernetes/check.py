@@ -144,8 +144,12 @@ class Store:
         self.alarms = {}
         self.scrapes = 0
         plane.metrics.store = self
-        plane.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
-        self.kubectl("apply", "-f", manifests)
+        # The API server refuses a pod that violates this level, and warns about its template.
+        modes = ["enforce", "warn"]
+        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in modes}
+        metadata = {"name": namespace, "labels": labels}
+        plane.call("POST", "/api/v1/namespaces", {"metadata": metadata})
+        self.kubectl("apply", "--warnings-as-errors", "-f", manifests)
         self.wait_for_ready(dict.fromkeys(PODS, OLD))
         self.needed = QUORUM
 

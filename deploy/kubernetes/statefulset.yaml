@@ -35,7 +35,10 @@ spec:
               labelSelector:
                 matchLabels:
                   app: store
+      # This and the context of the container meet the Pod Security level `restricted`.
       securityContext:
+        seccompProfile:
+          type: RuntimeDefault
         runAsNonRoot: true
         runAsUser: 10000
         runAsGroup: 10000
@@ -44,6 +47,10 @@ spec:
       containers:
         - name: store
           image: registry.example/your-service:1.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
           # For the store with about 1,000 writes a second. Add what your own service needs.
           resources:
             requests:

@@ -120,17 +120,20 @@ class Replicas:
 class Prometheus:
     """A Prometheus from conda-forge that scrapes the replicas once a second."""
 
-    def __init__(self, replicas):
+    def __init__(self, replicas, further_targets=(), labels=None):
         programs = packages.conda_forge(TARGET / "interop/prometheus-server", "prometheus")
-        targets = [replicas.address(name, "probes") for name in NAMES]
+        targets = [replicas.address(name, "probes") for name in NAMES] + list(further_targets)
+        group = {"targets": targets, "labels": labels or {}}
         config = {
             "global": {"scrape_interval": "1s"},
-            "scrape_configs": [{"job_name": "service", "static_configs": [{"targets": targets}]}],
+            "scrape_configs": [{"job_name": "service", "static_configs": [group]}],
         }
-        (replicas.processes.folder / "prometheus.yml").write_text(json.dumps(config))
         self.port = free_port()
+        name = f"prometheus-{self.port}"
+        (replicas.processes.folder / f"{name}.yml").write_text(json.dumps(config))
         command = [programs / "prometheus", f"--web.listen-address=127.0.0.1:{self.port}"]
-        replicas.processes.start("prometheus", command)
+        command += [f"--config.file={name}.yml", f"--storage.tsdb.path={name}"]
+        replicas.processes.start(name, command)
 
     def get(self, path, parameters):
         """Returns the data in a response of the HTTP API."""

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use pem::Pem;
 use quorate_tcp::internals::{
     AUTHORITIES_FILE, Authorities, CLIENTS_AUTHORITY, MEMBERS, MEMBERS_AUTHORITY, OPERATOR,
-    encode_sections, own_certificate, parse_client_name,
+    encode_sections, own_certificate, parse_client_name, parse_sections,
 };
 use tempfile::NamedTempFile;
 
@@ -157,7 +157,7 @@ fn is_authority(section: &Pem) -> bool {
 
 /// Returns when the certificate in a file expires, or `None` if the file is corrupt.
 fn read_expiry(path: &Path) -> Option<Timestamp> {
-    let certificate = own_certificate(&pem::parse_many(fs::read(path).ok()?).ok()?)?;
+    let certificate = own_certificate(&parse_sections(&fs::read(path).ok()?).ok()?)?;
     let since_epoch = certificate.tbs_certificate().validity().not_after.to_unix_duration();
     Timestamp::UNIX_EPOCH.checked_add(since_epoch).ok()
 }
@@ -193,14 +193,15 @@ fn read_bundles(dir: &Path, out: &mut Output) -> Result<BTreeMap<String, Vec<Pem
         let name = file.to_str().and_then(|file| file.strip_suffix(".pem"));
         let Some(Ok(name)) = name.map(parse_client_name) else { continue };
         let content = fs::read(dir.join(&file)).with_context(|| format!("{name}.pem"))?;
-        let sections = pem::parse_many(content).unwrap_or_default();
-        if sections.iter().any(|section| section.tag() == MEMBERS_AUTHORITY) {
-            bundles.insert(name, sections);
-        } else {
-            out.note(format_args!(
-                "warning: {name}.pem is corrupt or from elsewhere: `--renew {name}` replaces it"
-            ));
-        }
+        let problem = match parse_sections(&content) {
+            Ok(sections) if sections.iter().any(|section| section.tag() == MEMBERS_AUTHORITY) => {
+                bundles.insert(name, sections);
+                continue;
+            }
+            Ok(_) => "is corrupt or from elsewhere".to_owned(),
+            Err(problem) => problem,
+        };
+        out.note(format_args!("warning: {name}.pem {problem}: `--renew {name}` replaces it"));
     }
     Ok(bundles)
 }

@@ -308,6 +308,15 @@ fn files_are_private_and_change_only_after_a_question() {
 }
 
 #[test]
+fn a_file_that_is_cut_short_is_named_with_the_cause() {
+    let service = Service::new();
+    let worker = service.processes.dir("credentials").join("worker.pem");
+    let clean = fs::read_to_string(&worker).unwrap();
+    fs::write(&worker, &clean[..clean.len() - 40]).unwrap();
+    service.check("credentials", 0, "has no line END");
+}
+
+#[test]
 fn an_expired_file_is_listed_with_a_warning() {
     let service = Service::new();
     let mut params = rcgen::CertificateParams::default();

@@ -7,6 +7,7 @@ mod coordination;
 mod harness;
 mod hashes;
 mod json;
+mod jwt_keys;
 mod kv;
 mod maintenance;
 mod metrics;

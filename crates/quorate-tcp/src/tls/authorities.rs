@@ -14,7 +14,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode;
 use x509_cert::ext::pkix::AuthorityKeyIdentifier;
 
-use super::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS, MEMBERS_AUTHORITY};
+use super::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS, MEMBERS_AUTHORITY, parse_sections};
 use crate::codec::invalid_data;
 
 /// The file with the keys of both authorities.
@@ -53,7 +53,8 @@ impl Authorities {
     ///
     /// Fails if a section is missing or malformed.
     pub fn parse<'a>(file: &[u8], trusted: impl Iterator<Item = &'a Pem>) -> io::Result<Self> {
-        let sections = pem::parse_many(file).map_err(invalid_data)?;
+        let sections =
+            parse_sections(file).map_err(|problem| invalid_data(format!("the file {problem}")))?;
         let members = Authority::find(&sections, MEMBERS_AUTHORITY)?;
         let clients = Authority::find(&sections, CLIENTS_AUTHORITY)?;
         let previous = trusted.filter(|authority| !sections.contains(authority)).cloned().collect();

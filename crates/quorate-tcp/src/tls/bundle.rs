@@ -19,6 +19,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::advice::date;
 use super::credentials::periods_of;
+use super::sections::{CERTIFICATE, sections_of, with_label};
 
 /// The label of the certificate of an authority that signs the members.
 pub const MEMBERS_AUTHORITY: &str = "QUORATE MEMBERS AUTHORITY";
@@ -47,9 +48,9 @@ pub enum CertificateHolder {
 impl CertificateHolder {
     /// Returns the holder of a bundle, or fails if `content` is not a bundle.
     pub(super) fn of_bundle(path: &Path, content: &[u8]) -> Result<Self, String> {
-        let text = String::from_utf8_lossy(content);
-        let has = |label| sections(&text, label).next().is_some();
-        if ![MEMBERS_AUTHORITY, "CERTIFICATE", "PRIVATE KEY"].into_iter().all(has) {
+        let sections = sections_of((path, content))?;
+        let has = |label| with_label(&sections, label).next().is_some();
+        if ![MEMBERS_AUTHORITY, CERTIFICATE, "PRIVATE KEY"].into_iter().all(has) {
             return Err(format!(
                 "{} is not a complete file of credentials: use members.pem or the file of a \
                  client, as `quorate credentials` writes them",
@@ -74,26 +75,13 @@ impl CertificateHolder {
         }
     }
 
-    /// Returns the authorities of this kind of holder as ordinary certificates in the PEM format,
-    /// or `None` if `content` has no authorities with the labels of a bundle.
-    pub(super) fn authorities_in(self, content: &[u8]) -> Option<String> {
-        let text = String::from_utf8_lossy(content);
-        sections(&text, MEMBERS_AUTHORITY).next()?;
-        let label = match self {
+    /// Returns the label of the authorities of this kind of holder.
+    pub(super) fn authority_label(self) -> &'static str {
+        match self {
             Self::Member => MEMBERS_AUTHORITY,
             Self::Client => CLIENTS_AUTHORITY,
-        };
-        let wrap = |body| ["-----BEGIN CERTIFICATE-----", body, "-----END CERTIFICATE-----\n"];
-        Some(sections(&text, label).flat_map(wrap).collect())
+        }
     }
-}
-
-/// Returns the text between the markers of each complete section with this label.
-fn sections<'a>(text: &'a str, label: &str) -> impl Iterator<Item = &'a str> {
-    text.split("-----BEGIN ").skip(1).filter_map(move |section| {
-        let rest = section.strip_prefix(label)?.strip_prefix("-----")?;
-        rest.split_once("-----END ").map(|(body, _)| body)
-    })
 }
 
 /// Fails unless `chain`, from the bundle at `path`, is valid `now`, in seconds since 1970.

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use pem::Pem;
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, PrivateKeyDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime,
 };
@@ -13,15 +13,14 @@ use tokio_rustls::rustls::{CertificateError, DistinguishedName};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 use x509_cert::der::Encode;
 
+use super::TlsOptions;
 use super::advice::{
     CREATE_CERTIFICATE, SUPPORTED_KEYS, explain_for_bundle, explain_rejection, explain_revocation,
 };
-use super::bundle::CertificateHolder;
+use super::bundle::MEMBERS_AUTHORITY;
 use super::certificate::{CertificateFields, KeyPurpose, ValidityPeriod, is_signed_by, public_key};
 use super::revocation::RevokedSerials;
-
-/// The path and the content of a file.
-pub(super) type FileContent<'a> = (&'a Path, &'a [u8]);
+use super::sections::{CERTIFICATE, FileContent, REVOCATION_LIST, sections_of, with_label};
 
 /// The certificate of this side with its intermediate certificates, and its key.
 #[derive(Debug)]
@@ -40,12 +39,11 @@ impl OwnCertificate {
         let path = certificate_file.display();
         let key_path = key_file.display();
         let chain = parse_certificates((certificate_file, certificate))?;
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
-            pem::Error::NoItemsFound => format!(
+        let key = sections_of((key_file, key))?.iter().find_map(private_key).ok_or_else(|| {
+            format!(
                 "{key_path} contains no unencrypted key in the PEM format: convert the key with \
                  `openssl pkey -in {key_path} -out new.key`"
-            ),
-            error => corrupt(key_file, &error),
+            )
         })?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             format!(
@@ -103,13 +101,22 @@ pub(super) struct CertificateRejection {
 impl TrustedCertificates {
     pub(super) fn parse(
         (path, content): FileContent<'_>,
-        other_side: CertificateHolder,
+        options: &TlsOptions,
         provider: &CryptoProvider,
     ) -> Result<Self, String> {
-        let bundled = other_side.authorities_in(content);
-        let is_bundle = bundled.is_some();
-        let content = bundled.as_ref().map_or(content, String::as_bytes);
-        let certificates = parse_certificates((path, content))?;
+        let sections = sections_of((path, content))?;
+        let has = |label| with_label(&sections, label).next().is_some();
+        // Some servers take their revocations from this file, so its author may rely on the list.
+        if has(REVOCATION_LIST) && options.revocations.as_deref() != Some(path) {
+            return Err(format!(
+                "{} has a revocation list, which has no effect among the authorities: remove the \
+                 list, or set this file for the revocations too if the program supports them",
+                path.display()
+            ));
+        }
+        let is_bundle = has(MEMBERS_AUTHORITY);
+        let label = if is_bundle { options.other_side.authority_label() } else { CERTIFICATE };
+        let certificates = certificates_in(path, &sections, label)?;
         let mut authorities = Vec::new();
         let mut issuers = Vec::new();
         for certificate in &certificates {
@@ -301,8 +308,15 @@ impl TrustedCertificates {
 pub(super) fn parse_certificates(
     (path, content): FileContent<'_>,
 ) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(content).collect();
-    let certificates = certificates.map_err(|error| corrupt(path, &error))?;
+    certificates_in(path, &sections_of((path, content))?, CERTIFICATE)
+}
+
+fn certificates_in(
+    path: &Path,
+    sections: &[Pem],
+    label: &str,
+) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates = Vec::from_iter(with_label(sections, label).map(|der| der.to_vec().into()));
     if certificates.is_empty() {
         let path = path.display();
         return Err(format!(
@@ -320,14 +334,14 @@ pub(super) fn periods_of(certificates: &[CertificateDer<'_>]) -> Vec<ValidityPer
         .collect()
 }
 
-fn corrupt(path: &Path, error: &pem::Error) -> String {
-    let cause = match error {
-        pem::Error::MissingSectionEnd { .. } | pem::Error::IllegalSectionStart { .. } => {
-            "is incomplete"
-        }
-        _ => "is corrupt or encrypted",
-    };
-    format!("{} {cause}: replace the file", path.display())
+fn private_key(section: &Pem) -> Option<PrivateKeyDer<'static>> {
+    let der = section.contents().to_vec();
+    match section.tag() {
+        "PRIVATE KEY" => Some(PrivateKeyDer::Pkcs8(der.into())),
+        "RSA PRIVATE KEY" => Some(PrivateKeyDer::Pkcs1(der.into())),
+        "EC PRIVATE KEY" => Some(PrivateKeyDer::Sec1(der.into())),
+        _ => None,
+    }
 }
 
 fn unreadable(path: &Path) -> String {

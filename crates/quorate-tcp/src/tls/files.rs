@@ -297,7 +297,7 @@ impl CertificateFiles {
             && (is_new || had_overlap)
         {
             let parsed = content.and_then(|bytes| {
-                TrustedCertificates::parse((path, &bytes), options.other_side, &self.provider)
+                TrustedCertificates::parse((path, &bytes), options, &self.provider)
             });
             let overlap =
                 parsed.as_ref().ok().and_then(|trusted| self.check_overlap(trusted).err());

@@ -9,6 +9,7 @@
 //! | `client_port.rs` | the certificates of the port for clients |
 //! | `context.rs` | the handshakes, and the certificate of the other side of a connection |
 //! | `files.rs` | reads the files again and again, and warns before a certificate expires |
+//! | `sections.rs` | splits a file in the PEM format into its sections |
 //! | `credentials.rs` | parses the files, and decides whether a certificate is trusted |
 //! | `revocation.rs` | parses revocation lists |
 //! | `rotation.rs` | logs the connections that still need an old authority |
@@ -42,8 +43,11 @@ mod options;
 mod provider;
 mod revocation;
 mod rotation;
+mod sections;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod typed_forms;
 mod verifier;
 
 use std::io;
@@ -60,6 +64,7 @@ pub use self::context::{PeerCertificate, TlsContext, wait_for_distrust};
 use self::files::read_file;
 use self::options::InMemoryFiles;
 pub use self::options::{AllowedNames, MemberNameCheck, TlsOptions};
+pub use self::sections::parse_sections;
 use crate::address::hosts;
 use crate::codec::invalid_data;
 
@@ -147,6 +152,9 @@ impl Tls {
     ///   certificates, if there are any. If the certificate is restricted to some purposes, it must
     ///   allow both server and client authentication.
     /// - `private_key` contains the key of the certificate.
+    ///
+    /// Blanks, line ends and text between the sections have no meaning. A file is invalid if any of
+    /// its sections is incomplete, or has an unknown label.
     ///
     /// You can replace the files at any time and in any way: they are read for each new connection,
     /// and once a second. While the certificate and the key are invalid, for example because only

@@ -8,14 +8,13 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::{Decode, Tag, Tagged};
 
 use super::certificate::CertificateFields;
-use super::credentials::FileContent;
+use super::sections::{FileContent, REVOCATION_LIST, sections_of, with_label};
 
 /// The serial numbers that a file of revocation lists revokes.
 #[derive(Debug)]
@@ -32,14 +31,13 @@ impl RevokedSerials {
             let path = path.display();
             format!("{path} is no complete revocation list in the PEM or DER format: replace it")
         };
-        let lists: Result<Vec<_>, _> =
-            CertificateRevocationListDer::pem_slice_iter(content).collect();
-        let mut lists = lists.map_err(|_| invalid())?;
+        let sections = sections_of((path, content))?;
+        let mut lists = Vec::from_iter(with_label(&sections, REVOCATION_LIST));
         if lists.is_empty() {
-            lists.push(content.into());
+            lists.push(content);
         }
         let mut serials = BTreeSet::new();
-        for list in &lists {
+        for list in lists {
             serials.extend(serials_of(list).ok_or_else(invalid)?);
         }
         Ok(Self { path: path.to_owned(), serials })

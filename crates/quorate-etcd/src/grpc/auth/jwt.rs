@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair,
 };
@@ -14,6 +14,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
+use quorate_tcp::internals::parse_sections;
 use serde_json::{Value, json};
 use tokio_rustls::rustls::pki_types::PrivateSec1KeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -53,7 +54,10 @@ impl JwtKeys {
         let invalid = |name: &str| format!("{name} is not a key for {method}");
         let private = private.map(|key| private_key(algorithm, key).context(invalid("priv-key")));
         let private = private.transpose()?;
-        let public = match (algorithm.family(), public, &private) {
+        // HMAC has no public key, and its secret is not in the PEM format.
+        let public = public.filter(|_| algorithm.family() != AlgorithmFamily::Hmac);
+        let public = public.map(|file| only_key(file, "PUBLIC KEY").context(invalid("pub-key")));
+        let public = match (algorithm.family(), &public.transpose()?, &private) {
             (AlgorithmFamily::Hmac, _, Some(key)) => DecodingKey::from_secret(key.as_bytes()),
             (AlgorithmFamily::Rsa, Some(key), _) => DecodingKey::from_rsa_pem(key),
             (AlgorithmFamily::Ec, Some(key), _) => DecodingKey::from_ec_pem(key),
@@ -138,14 +142,25 @@ fn login_claim(policy: &AuthPolicy, name: &str) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(policy.login_id(name))
 }
 
-fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey> {
+/// Returns the only key whose label has this end, or else the first certificate, in a clean form.
+fn only_key(file: &[u8], label_end: &str) -> Result<Vec<u8>> {
+    let sections = parse_sections(file).map_err(|problem| anyhow!("the file {problem}"))?;
+    let keys = Vec::from_iter(sections.iter().filter(|section| section.tag().ends_with(label_end)));
+    ensure!(keys.len() <= 1, "the file has {} keys: keep only the one in use", keys.len());
+    let certificate = sections.iter().find(|section| section.tag() == "CERTIFICATE");
+    let key = keys.first().copied().or(certificate);
+    Ok(key.with_context(|| format!("the file has no section {label_end}"))?.to_string().into())
+}
+
+fn private_key(algorithm: Algorithm, file: &[u8]) -> Result<EncodingKey> {
+    let key = || only_key(file, "PRIVATE KEY");
     Ok(match algorithm.family() {
-        AlgorithmFamily::Hmac if key.is_empty() => bail!("the file is empty"),
-        AlgorithmFamily::Hmac => EncodingKey::from_secret(key)?,
-        AlgorithmFamily::Rsa => EncodingKey::from_rsa_pem(key)?,
-        AlgorithmFamily::Ed => EncodingKey::from_ed_pem(key)?,
+        AlgorithmFamily::Hmac if file.is_empty() => bail!("the file is empty"),
+        AlgorithmFamily::Hmac => EncodingKey::from_secret(file)?,
+        AlgorithmFamily::Rsa => EncodingKey::from_rsa_pem(&key()?)?,
+        AlgorithmFamily::Ed => EncodingKey::from_ed_pem(&key()?)?,
         // `openssl ecparam` writes SEC 1, and `jsonwebtoken` reads only PKCS #8.
-        AlgorithmFamily::Ec => match PrivateSec1KeyDer::from_pem_slice(key) {
+        AlgorithmFamily::Ec => match PrivateSec1KeyDer::from_pem_slice(&key()?) {
             Ok(key) => {
                 let curve = if algorithm == Algorithm::ES256 {
                     &ECDSA_P256_SHA256_FIXED_SIGNING
@@ -155,7 +170,7 @@ fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey> {
                 let pair = EcdsaKeyPair::from_private_key_der(curve, key.secret_sec1_der())?;
                 EncodingKey::from_ec_der(pair.to_pkcs8v1()?.as_ref())
             }
-            Err(_) => EncodingKey::from_ec_pem(key)?,
+            Err(_) => EncodingKey::from_ec_pem(&key()?)?,
         },
     })
 }

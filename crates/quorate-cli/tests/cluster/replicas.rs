@@ -311,7 +311,7 @@ fn files_are_private_and_change_only_after_a_question() {
 fn a_file_that_is_cut_short_is_named_with_the_cause() {
     let service = Service::new();
     let worker = service.processes.dir("credentials").join("worker.pem");
-    let clean = fs::read_to_string(&worker).unwrap();
+    let clean = fs::read(&worker).unwrap();
     fs::write(&worker, &clean[..clean.len() - 40]).unwrap();
     service.check("credentials", 0, "has no line END");
 }

@@ -39,7 +39,7 @@ fn typed_forms_of_a_key_mean_the_clean_key() {
 fn no_section_of_a_file_of_keys_is_ignored() {
     for (public, cause) in [
         (format!("{PUBLIC}{OTHER}"), "has 2 keys"),
-        (format!("{PUBLIC}{}", &OTHER[..60]), "has no line END"),
+        (format!("{PUBLIC}{}", OTHER.split_at(60).0), "has no line END"),
     ] {
         let result = load(None, &public);
         assert!(result.as_ref().is_err_and(|error| error.contains(cause)), "{result:?}");

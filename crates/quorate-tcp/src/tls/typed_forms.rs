@@ -31,12 +31,12 @@ const ACCEPTED: [(&str, Form); 13] = [
 
 /// The forms that are refused, each with a part of the message.
 const REFUSED: [(&str, Form); 13] = [
-    ("has no line END", |a, b| format!("{a}{}", &b[..b.len() / 2]).into()),
-    ("has no line END", |a, b| format!("{}\n{a}{b}", &b[..b.len() / 2]).into()),
-    ("has no line BEGIN", |a, b| format!("{a}{}", &b[b.len() / 2..]).into()),
+    ("has no line END", |a, b| format!("{a}{}", b.split_at(b.len() / 2).0).into()),
+    ("has no line END", |a, b| format!("{}\n{a}{b}", b.split_at(b.len() / 2).0).into()),
+    ("has no line BEGIN", |a, b| format!("{a}{}", b.split_at(b.len() / 2).1).into()),
     ("has no line BEGIN", |a, b| format!("{a}#{b}").into()),
-    ("malformed marker", |a, b| format!("{a}{}", &b[..8]).into()),
-    ("malformed marker", |a, b| format!("{a}{}", &b[1..]).into()),
+    ("malformed marker", |a, b| format!("{a}{}", b.split_at(8).0).into()),
+    ("malformed marker", |a, b| format!("{a}{}", b.split_at(1).1).into()),
     ("malformed marker", |a, b| format!("{a}{}", b.replace("-----", "\u{2014}\u{2013}")).into()),
     ("malformed marker", |a, b| format!("{a}{}", b.to_lowercase()).into()),
     ("text before a marker", |a, b| format!("{a}{}", prefix_lines("> ", b)).into()),
@@ -120,7 +120,7 @@ fn every_authority_counts_or_the_file_is_refused() {
 fn a_revocation_list_among_the_authorities_needs_a_file_of_revocations() {
     let authority = TestAuthority::new();
     authority.revoke(&["a"]);
-    let both = text(&authority, "ca.pem") + &text(&authority, "revoked.crl");
+    let both = ["ca.pem", "revoked.crl"].map(|file| text(&authority, file)).concat();
     let ignored = load(both.as_bytes(), |options, path| options.authorities = Some(path));
     assert!(ignored.unwrap_err().contains("has a revocation list"));
     let used = load(both.as_bytes(), |options, path| {
@@ -147,7 +147,7 @@ fn a_whole_bundle_counts_or_the_file_is_refused() {
     let authorities = Authorities::parse(keys.as_bytes(), std::iter::empty()).unwrap();
     let sections = authorities.issue(MEMBERS, std::time::Duration::from_secs(3600)).unwrap();
     let added = text(&TestAuthority::new(), "ca.pem").replace("CERTIFICATE", CLIENTS_AUTHORITY);
-    check_forms(&(encode_sections(&sections) + &added), |content| {
+    check_forms(&[encode_sections(&sections), added].concat(), |content| {
         load(content, |options, path| {
             options.bundle = Some(CertificateHolder::Member);
             options.other_side = CertificateHolder::Client;

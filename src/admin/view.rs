@@ -332,10 +332,11 @@ pub(super) fn describe_owners(
 ) {
     for LockEntry { is_holder, contender, address, held, .. } in entries {
         *address = describe_owner(machine, contender);
-        let start = machine.leases().wait_queues().start_of(&contender.key).filter(|_| *is_holder);
+        let queues = machine.leases().wait_queues();
+        let start = queues.start_of(&contender.key).filter(|_| *is_holder);
         *held = start.zip(clock_ms).map(|(start, now_ms)| HoldTime {
             duration: Duration::from_millis(now_ms.saturating_sub(start.clock_ms)),
-            is_lower_bound: start.is_restored,
+            is_lower_bound: queues.has_clock_gap_since(start),
         });
     }
 }

@@ -333,6 +333,10 @@ impl LeaseTable {
     ///
     /// These leases have at most `max_keys` keys in total, unless the first lease alone has more.
     pub(super) fn tick(&mut self, term: Term, advance: u64, max_keys: usize) -> Vec<LeaseId> {
+        if !self.clock.is_current(term) {
+            // A new leader cannot count the time in which it was down.
+            self.wait_queues.note_clock_gap();
+        }
         self.clock.advance(term, advance);
         self.wait_queues.set_clock(self.clock.now);
         while let Some((FRESH, id)) = self.by_expiry.last().copied() {

@@ -83,8 +83,8 @@ pub enum EntryChange {
 pub struct HoldStart {
     /// The time of the lease clock, as this member has estimated it.
     pub clock_ms: u64,
-    /// Whether this is only the time of a snapshot in which the entry was a holder already.
-    pub is_restored: bool,
+    /// The number of earlier gaps: periods of which the lease clock may have omitted a part.
+    clock_gaps: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -136,17 +136,28 @@ impl_encode!(enum Turn { 1: Waiting, 2: Granted, 3: Outranked, 4: Gone, 5: Other
 impl WaitQueues {
     /// Creates the index for the leased keys of a snapshot.
     pub(super) fn restore(clock_ms: u64, mut leased: Vec<KeyValue>) -> Self {
-        let mut queues = Self { now: HoldStart { clock_ms, is_restored: true }, ..Self::default() };
+        let mut queues = Self { now: HoldStart { clock_ms, clock_gaps: 0 }, ..Self::default() };
         leased.sort_by_key(KeyValue::create_revision);
         for kv in leased {
             queues.add(kv.key(), kv.lease_or_zero(), kv.create_revision());
         }
-        queues.set_clock(clock_ms);
+        // The holds have begun at an unknown time before the snapshot.
+        queues.note_clock_gap();
         queues
     }
 
     pub(super) fn set_clock(&mut self, clock_ms: u64) {
-        self.now = HoldStart { clock_ms, is_restored: false };
+        self.now.clock_ms = clock_ms;
+    }
+
+    /// Notes that the current holds may be older than the lease clock says.
+    pub(super) fn note_clock_gap(&mut self) {
+        self.now.clock_gaps += 1;
+    }
+
+    /// Returns whether a hold may be older than the lease clock says.
+    pub fn has_clock_gap_since(&self, start: HoldStart) -> bool {
+        start.clock_gaps != self.now.clock_gaps
     }
 
     /// Notes the start of a command that may stay unfinished.
@@ -363,6 +374,11 @@ impl SharedQueue {
 }
 
 impl StateMachine {
+    /// Notes an outage, of which the lease clock may have omitted a part.
+    pub fn note_clock_gap(&mut self) {
+        self.state.leases.wait_queues.note_clock_gap();
+    }
+
     /// Returns the turn of an entry, as of the published revision.
     pub fn turn(&self, query: &TurnQuery) -> Turn {
         self.state.leases.wait_queues.turn(query, self.unfinished.is_some())

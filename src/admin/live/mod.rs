@@ -93,6 +93,12 @@ impl Monitor {
             // If the node has ended meanwhile, the entries stay without these details.
             let _ = self.node.with_state(|core| {
                 describe_owners(core.machine(), Some(core.estimate_clock()), chunk);
+                // The gap of an outage is only recorded with the tick that follows it.
+                let has_ticked = core.machine().leases().clock().is_current(core.term());
+                let is_in_gap = !has_ticked || core.outage().is_some();
+                for held in chunk.iter_mut().filter_map(|entry| entry.held.as_mut()) {
+                    held.is_lower_bound |= is_in_gap;
+                }
             });
         }
     }

@@ -103,8 +103,8 @@ pub struct LockEntry {
 pub struct HoldTime {
     /// The time since the hold began.
     pub duration: Duration,
-    /// Whether the hold is older than the snapshot that the node has loaded. `duration` then counts
-    /// from that snapshot.
+    /// Whether the hold may be older than `duration`, because it began before an outage, before a
+    /// change of the Raft leader, or before the snapshot that the node has loaded.
     pub is_lower_bound: bool,
 }
 

@@ -299,6 +299,10 @@ impl<'a> ApplyHandler<'a> {
     fn update_leases(&mut self, term: Term, response: &CommandResponse) {
         let ended = match response {
             CommandResponse::Ticked { expired } => {
+                self.lease_clock.outages.check(self.cx.now);
+                if self.lease_clock.outages.awaits_tick() {
+                    self.machine.note_clock_gap();
+                }
                 self.lease_clock.on_applied(self.cx.now, term);
                 &expired[..]
             }

@@ -5,6 +5,7 @@
 
 pub mod alarm;
 pub mod application_code;
+pub mod cli_arguments;
 pub mod clock;
 pub mod codec;
 pub mod deferred_tasks;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::driver::{Driver, shown_name};
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
+use crate::base::cli_arguments::cli_arguments;
 use crate::base::ids::NodeId;
 use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay, STALL_REMEDY};
 use crate::base::status::Status;
@@ -27,9 +28,6 @@ const EVENT_AGE: Duration = Duration::from_secs(60);
 
 /// The maximum number of queues or schedules that the alarms of one kind name.
 const MAX_OBJECTS: usize = 5;
-
-/// The maximum length of a name or a scope in the command of a remedy.
-const MAX_WORD_BYTES: usize = 128;
 
 /// With fewer zones, no placement of the voters survives the loss of each zone.
 const MIN_ZONES: usize = 3;
@@ -325,22 +323,8 @@ fn idle_queue_alarm(queue: &Bytes, counts: &QueueCounts) -> Alarm {
 
 /// Returns the arguments with which the CLI selects a queue or a schedule.
 fn arguments_for(directory: &[u8]) -> String {
-    match ReservedKey::parse(directory) {
-        Some(key) if key.scope.is_empty() => shell_word(&key.name, "NAME").to_owned(),
-        Some(key) => {
-            format!("{} --scope {}", shell_word(&key.name, "NAME"), shell_word(key.scope, "PREFIX"))
-        }
-        None => "NAME".to_owned(),
-    }
-}
-
-/// Returns `text` if it is safe to paste into a shell, and otherwise `placeholder`. Any client can
-/// choose the name of a queue.
-fn shell_word<'a>(text: &'a [u8], placeholder: &'a str) -> &'a str {
-    let is_plain = text.len() <= MAX_WORD_BYTES
-        && !text.starts_with(b"-")
-        && text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(byte));
-    str::from_utf8(text).ok().filter(|_| is_plain).unwrap_or(placeholder)
+    ReservedKey::parse(directory)
+        .map_or_else(|| "NAME".to_owned(), |key| cli_arguments(key.scope, &key.name))
 }
 
 fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<Alarm> {
@@ -507,10 +491,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_remedy_has_the_scope_and_only_plain_words() {
+    fn a_remedy_has_the_scope_and_quotes_its_names() {
         assert_eq!(arguments_for(b"\xffquorate/queue/a%2Fb/"), "a/b");
         assert_eq!(arguments_for(b"eu/\xffquorate/schedule/daily/"), "daily --scope eu/");
-        assert_eq!(arguments_for(b"-x\xffquorate/queue/two words/"), "NAME --scope PREFIX");
+        assert_eq!(arguments_for(b"x\xffquorate/queue/two words/"), "'two words' --scope x");
     }
 
     /// CFG-61

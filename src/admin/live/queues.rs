@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::Monitor;
 use super::overview::text;
 use crate::admin::view::StateView;
+use crate::base::cli_arguments::cli_arguments;
 use crate::base::codec::impl_encode;
 use crate::base::ids::LeaseId;
 use crate::error::Result;
@@ -53,6 +54,18 @@ pub struct QueueSummary {
     pub worker_count: u64,
     /// Up to 100 of these workers.
     pub workers: Vec<WorkerSummary>,
+}
+
+impl QueueSummary {
+    /// Returns the arguments with which the CLI selects this queue, quoted for a shell.
+    #[doc(hidden)]
+    pub fn cli_arguments(&self) -> String {
+        // A summary has lost the bytes of a name that is not UTF-8.
+        if [&self.scope, &self.name].iter().any(|text| text.contains(char::REPLACEMENT_CHARACTER)) {
+            return "NAME".to_owned();
+        }
+        cli_arguments(self.scope.as_bytes(), self.name.as_bytes())
+    }
 }
 
 /// A worker in a [`QueueSummary`].

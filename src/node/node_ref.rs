@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::backup::Backup;
@@ -95,6 +95,18 @@ impl NodeRef {
         &self.0.connected_clients
     }
 
+    pub(crate) fn dashboard_url(&self) -> MutexGuard<'_, Weak<String>> {
+        self.0.dashboard_url.lock()
+    }
+
+    pub(crate) fn vfs(&self) -> &dyn Vfs {
+        self.0.snapshots.vfs()
+    }
+
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.0.data_dir
+    }
+
     /// Creates the file for a backup of `bytes` bytes that an administrator uploads.
     pub(crate) fn start_upload(&self, bytes: u64) -> Result<BackupUpload<'_>> {
         self.0.check_open()?;
@@ -104,8 +116,8 @@ impl NodeRef {
             return Err(Error::new(ErrorKind::Overloaded, text));
         };
 
-        let vfs = self.0.snapshots.vfs();
-        let dir = &self.0.data_dir;
+        let vfs = self.vfs();
+        let dir = self.data_dir();
         let needed = bytes.saturating_mul(UPLOAD_SPACE_FACTOR);
         if let Some(free) = vfs.free_bytes(dir).ok().flatten().filter(|free| *free < needed) {
             let text = format!("the backup needs {needed} bytes on this node, but {free} are free");

@@ -155,6 +155,8 @@ pub(super) struct NodeShared {
     pub(super) roles: RoleRecords,
     /// When the last summary gave up waiting for a quorum. `None` if a quorum confirmed it.
     pub(super) probe_failed_at: Mutex<Option<Instant>>,
+    /// The URL of the node's dashboard, with its secret. The server of the dashboard owns it.
+    pub(super) dashboard_url: Mutex<Weak<String>>,
     /// `None` once the node is closed.
     pub(super) threads: Mutex<Option<Threads>>,
 }
@@ -286,6 +288,7 @@ impl NodeShared {
             connected_clients: Arc::default(),
             roles: RoleRecords::default(),
             probe_failed_at: Mutex::new(None),
+            dashboard_url: Mutex::new(Weak::new()),
             threads: Mutex::new(Some(Threads::new(opened.lock, parts))),
         });
         shared.ids.set(opened.address.cluster, opened.address.node);

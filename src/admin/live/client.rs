@@ -115,6 +115,29 @@ impl Admin {
         }
     }
 
+    /// Returns the URL of the node's dashboard, with its secret.
+    ///
+    /// The call needs the right to [administer](crate::Access::administration). The host of the URL
+    /// is usually a loopback address of the node's machine.
+    ///
+    /// # Errors
+    ///
+    /// - The errors of [`Admin`].
+    /// - [`Config`](ErrorKind::Config) if the node has no port for a dashboard, or if it runs a
+    ///   release whose dashboard has no secret.
+    pub fn dashboard_url(&self) -> Result<String> {
+        match self.start(&AdminRequest::DashboardUrl)?.receive()? {
+            AdminReply::DashboardUrl(url) => Ok(url),
+            // The request has no argument, so only the request itself can be invalid.
+            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => {
+                let text = "the member runs an older release: its log has the address";
+                Err(Error::new(ErrorKind::Config, text))
+            }
+            AdminReply::Failed(error) => Err(error),
+            _ => Err(unexpected_response()),
+        }
+    }
+
     /// Calls `visit` with each result of a query on the node's own state, until it breaks.
     ///
     /// The node gives up if `visit` blocks for a minute.

@@ -42,6 +42,8 @@ pub enum AdminRequest {
     /// Makes a backup without the values that are lost. A row names each of their keys.
     Salvage,
     Clients,
+    /// A member of the first release fails to decode this request, and says so.
+    DashboardUrl,
 }
 
 impl_encode!(enum AdminRequest {
@@ -55,6 +57,7 @@ impl_encode!(enum AdminRequest {
     8: TransferLeader(id),
     9: Salvage,
     10: Clients,
+    11: DashboardUrl,
 });
 
 impl AdminRequest {
@@ -73,6 +76,7 @@ impl fmt::Display for AdminRequest {
             Self::Backup | Self::Salvage => f.write_str("make a backup"),
             Self::Bootstrap { upload_bytes: None, .. } => f.write_str("bootstrap a cluster"),
             Self::Bootstrap { .. } => f.write_str("bootstrap a cluster from a backup"),
+            Self::DashboardUrl => f.write_str("get the address of the dashboard"),
             Self::RemoveMember(id) => write!(f, "remove the member {id}"),
             Self::SetVoters(count) => write!(f, "set the number of voters to {count}"),
             Self::TransferLeader(id) => write!(f, "transfer the Raft leadership to {id}"),
@@ -95,6 +99,7 @@ pub(super) enum AdminReply {
         is_history_lost: bool,
     },
     Clients(Vec<ClientSummary>),
+    DashboardUrl(String),
 }
 
 impl_encode!(enum AdminReply {
@@ -107,6 +112,7 @@ impl_encode!(enum AdminReply {
     7: Overview(overview),
     8: Salvaged { backup, is_history_lost },
     9: Clients(clients),
+    10: DashboardUrl(url),
 });
 
 #[cfg(test)]

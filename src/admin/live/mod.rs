@@ -8,6 +8,7 @@
 
 mod client;
 mod clients;
+mod dashboard;
 mod frame;
 mod groups;
 mod overview;

@@ -146,6 +146,9 @@ impl AdminCall {
                 let clients = list_clients(&self.monitor, &self.restricted, usize::MAX);
                 return Ok(AdminReply::Clients(clients));
             }
+            AdminRequest::DashboardUrl => {
+                return self.monitor.dashboard_url().map(AdminReply::DashboardUrl);
+            }
             AdminRequest::Query(query) => self.query(&query)?,
             AdminRequest::Backup => {
                 node.backup_to(BackupWriter(&self.pipe))?;

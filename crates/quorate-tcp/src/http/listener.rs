@@ -1,8 +1,9 @@
-//! Serves the routes on two ports: the probes for anyone, and the dashboard for this machine.
+//! Serves the routes on two ports: the probes for anyone, and the dashboard for an operator.
 
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -10,8 +11,7 @@ use axum::extract::Request;
 use axum::http::uri::Authority;
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
-use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::get;
+use axum::response::{IntoResponse, Response};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use super::{overview, probes};
 use crate::clients::bind;
 use crate::connection_limit::ConnectionLimit;
+use crate::logging::log_event;
 use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 
@@ -41,8 +42,11 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves the probes on one address, and the dashboard on another, on threads of this crate.
 ///
+/// The [URL](HttpListener::dashboard_url) of the dashboard contains a secret. The call logs that
+/// URL, and `quorate dashboard` prints it. The first call stores the secret in the node's data
+/// directory, and blocks for that write.
+///
 /// On a loopback address, the dashboard answers only requests for `localhost` or an IP address.
-/// Otherwise a foreign web site could read it through the browser of the operator.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) -> std::io::Result<()> {
@@ -66,7 +70,11 @@ pub fn serve(
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
     let private = bind(dashboard_address).map_err(|error| explain("dashboard", error))?;
-    HttpListener::new(node, &runtime, public, private, None, None)
+    let http = HttpListener::new(node, &runtime, public, private, None)?;
+    let member = node.status().name;
+    let dashboard = http.dashboard_url();
+    log_event(|| tracing::info!(member, %dashboard, "the dashboard is listening"));
+    Ok(http)
 }
 
 /// The ports of [`serve`]. Dropping this closes them.
@@ -74,7 +82,7 @@ pub fn serve(
 pub struct HttpListener {
     probes_address: SocketAddr,
     dashboard_address: SocketAddr,
-    dashboard_url: String,
+    dashboard_url: Arc<String>,
     _tasks: [ScopedTask; 2],
     _runtime: ChosenRuntime,
 }
@@ -82,28 +90,22 @@ pub struct HttpListener {
 impl HttpListener {
     /// Serves the probes on `public`, and the dashboard on `private`. Both belong to `runtime`.
     ///
-    /// With a `secret`, all paths of the dashboard begin with it.
     /// The port of the probes also serves `metrics`.
     pub(crate) fn new(
         node: &Node,
         runtime: &ChosenRuntime,
         public: TcpListener,
         private: TcpListener,
-        secret: Option<&str>,
         metrics: Option<Router>,
     ) -> io::Result<Self> {
         let probes_address = public.local_addr()?;
         let dashboard_address = private.local_addr()?;
-        let (mut dashboard, dashboard_url) = match secret {
-            None => (
-                overview(node).route("/", get(async || Redirect::temporary("overview"))),
-                format!("http://{dashboard_address}/"),
-            ),
-            Some(secret) => (
-                Router::new().nest(&format!("/{secret}"), overview(node)).fallback(ask_for_secret),
-                format!("http://{dashboard_address}/{secret}/overview"),
-            ),
-        };
+        let origin = format!("http://{}", browsable(dashboard_address));
+        let published =
+            node.monitor().publish_dashboard(&|secret| format!("{origin}/{secret}/overview"));
+        let dashboard_url = published.map_err(io::Error::other)?;
+        let prefix = dashboard_url[origin.len()..].trim_end_matches("/overview");
+        let mut dashboard = Router::new().nest(prefix, overview(node)).fallback(ask_for_secret);
         if dashboard_address.ip().is_loopback() {
             dashboard = dashboard.layer(from_fn(check_host));
         }
@@ -124,12 +126,14 @@ impl HttpListener {
         self.probes_address
     }
 
-    /// Returns the address of the dashboard and of its JSON.
+    /// Returns the socket address of the dashboard. A browser needs the [URL](Self::dashboard_url).
     pub fn dashboard_addr(&self) -> SocketAddr {
         self.dashboard_address
     }
 
-    /// Returns the URL of the dashboard. In dev mode, it contains a secret.
+    /// Returns the URL of the dashboard, whose secret stays the same after a restart.
+    ///
+    /// The same URL with `.json` at its end returns the data of the page.
     pub fn dashboard_url(&self) -> &str {
         &self.dashboard_url
     }
@@ -169,11 +173,20 @@ async fn accept(listener: TcpListener, routes: Router) {
     }
 }
 
+/// Replaces an unspecified address, which browsers refuse, by the loopback address.
+fn browsable(mut address: SocketAddr) -> SocketAddr {
+    match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    address
+}
+
 async fn ask_for_secret() -> (StatusCode, &'static str) {
-    (
-        StatusCode::FORBIDDEN,
-        "open the address in the log of the replica, or in .quorate/dashboard\n",
-    )
+    let text = "the address of the dashboard contains a secret: get it with `quorate dashboard`, \
+                or from the log of the member\n";
+    (StatusCode::FORBIDDEN, text)
 }
 
 async fn check_host(request: Request, next: Next) -> Response {

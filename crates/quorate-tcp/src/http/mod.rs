@@ -1,12 +1,12 @@
 //! HTTP routes with probes for a supervisor, and a dashboard for an operator. Needs the feature
 //! `http`.
 //!
-//! The routes only read, and have no login. The
-//! [guide](quorate::guides::administration#the-dashboard-and-the-probes) lists them.
+//! The routes only read. The probes need no login, and the address of the dashboard contains a
+//! secret. The [guide](quorate::guides::administration#the-dashboard-and-the-probes) lists them.
 //!
 //! ```no_run
 //! # fn example(node: quorate::Node) -> std::io::Result<()> {
-//! // The probes are on port 8080 of all addresses, and the dashboard is on http://localhost:8081/.
+//! // The probes are on port 8080. The log and `quorate dashboard` have the URL of the dashboard.
 //! let _http = quorate_tcp::http::serve(&node, "0.0.0.0:8080", "127.0.0.1:8081")?;
 //! # Ok(())
 //! # }
@@ -24,7 +24,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use quorate::Node;
-use quorate::admin::Monitor;
+use quorate::admin::{Monitor, Overview};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -53,8 +53,8 @@ pub fn probes<S: Clone + Send + Sync + 'static>(node: &Node) -> Router<S> {
 
 /// Returns the routes of the dashboard and of its JSON, for a server of your own.
 ///
-/// Put them behind your login, or serve them only on a loopback address. The JSON can change in any
-/// release.
+/// These routes have no secret, so put them behind your login. A loopback address alone does not
+/// keep out the other users of the machine. The JSON can change in any release.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node, behind_login: axum::Router) {
@@ -111,9 +111,7 @@ async fn overview_json(State(OverviewCache { monitor, last }): State<OverviewCac
             return cached.json.clone();
         }
         let json = match monitor.overview().await {
-            Ok(overview) => {
-                serde_json::to_vec(&overview).map(Bytes::from).map_err(|error| error.to_string())
-            }
+            Ok(overview) => to_json(&overview).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
         let expires_at = Instant::now() + OVERVIEW_LIFETIME;
@@ -129,11 +127,22 @@ async fn overview_json(State(OverviewCache { monitor, last }): State<OverviewCac
     }
 }
 
+/// Encodes an overview, and adds to each queue the arguments for the commands of the page.
+fn to_json(overview: &Overview) -> serde_json::Result<Bytes> {
+    let mut json = serde_json::to_value(overview)?;
+    for (position, queue) in overview.queues.iter().enumerate() {
+        json["queues"][position]["cli_arguments"] = queue.cli_arguments().into();
+    }
+    serde_json::to_vec(&json).map(Bytes::from)
+}
+
 fn respond(content_type: &'static str, body: Bytes) -> Response {
     let headers = [
         (header::CONTENT_TYPE, content_type),
         (header::CACHE_CONTROL, "no-store"),
         (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        // The address of the page contains the secret.
+        (header::REFERRER_POLICY, "no-referrer"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
     (headers, body).into_response()

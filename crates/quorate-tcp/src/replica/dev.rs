@@ -1,7 +1,7 @@
 //! The dev mode: a cluster of one on loopback, which needs no set-up.
 //!
 //! Other users of the machine can reach a loopback port. So clients need a certificate from the
-//! private folder, the dashboard needs its secret, and there is no port for members.
+//! private folder, and there is no port for members.
 
 use std::io;
 
@@ -71,14 +71,6 @@ pub(super) fn load_certificates<'a>(
     let loaded =
         folder.issue(clients).and_then(|()| Tls::from_credentials(&file)?.for_clients(&file));
     loaded.map_err(|error| unusable(folder, &error))
-}
-
-/// Returns a secret for the dashboard. Each start has a new one, because another user could listen
-/// at the port while the replica is down, and receive the old secret from an open browser.
-pub(super) fn new_secret() -> io::Result<String> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
 pub(super) fn unusable(folder: &DevFolder, error: &io::Error) -> Error {

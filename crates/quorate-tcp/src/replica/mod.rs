@@ -154,13 +154,11 @@ impl Replica {
         };
         let ReplicaSettings { access, dev, stop_delay, .. } = settings;
         let access = move |client: &str| access.get(client).cloned();
+        // The dashboard comes first, so that the CLI gets its address as soon as it can connect.
+        let http = HttpListener::new(&node, &runtime, probes, dashboard, metrics)
+            .map_err(|error| failed("serve the probes", &error))?;
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
-        let secret = dev.is_some().then(dev::new_secret).transpose();
-        let secret = secret.map_err(|error| failed("get random numbers", &error))?;
-        let http =
-            HttpListener::new(&node, &runtime, probes, dashboard, secret.as_deref(), metrics)
-                .map_err(|error| failed("serve the probes", &error))?;
         if let Some(folder) = &dev {
             let published = folder.publish(&clients.local_addr().to_string(), http.dashboard_url());
             published.map_err(|error| dev::unusable(folder, &error))?;

@@ -29,11 +29,13 @@ const CLUSTER: ClusterId = ClusterId::new(24);
 const AGE: Duration = Duration::from_secs(25);
 const HELD: HoldTime = HoldTime { duration: AGE, is_lower_bound: true };
 
-/// Compares the samples with a fixture, and checks that each variant of `T` has a sample.
+/// Compares the samples with their fixtures, and checks that each variant of `T` has a sample.
+///
+/// `added` are the variants that the first release lacks.
 #[track_caller]
-fn assert_complete_fixture<T: Encode>(name: &str, samples: &[T]) {
+fn assert_complete_fixture<T: Encode>(name: &str, samples: &[T], added: &[T]) {
     let decode = |bytes: Bytes| decode_all::<T>(ByteReader::new(bytes), "frame");
-    let frames = Vec::from_iter(samples.iter().map(encoded));
+    let frames = Vec::from_iter(samples.iter().chain(added).map(encoded));
     for frame in &frames {
         assert_eq!(encoded(&decode(frame.clone()).unwrap()), frame);
     }
@@ -42,7 +44,7 @@ fn assert_complete_fixture<T: Encode>(name: &str, samples: &[T]) {
         let is_unknown = decode(vec![tag].into()).err() == unknown_variant;
         assert!(is_unknown || frames.iter().any(|frame| frame[0] == tag), "no sample of {tag}");
     }
-    assert_fixture(name, frames);
+    assert_fixture(name, &frames[..samples.len()]);
 }
 
 #[test]
@@ -64,7 +66,7 @@ fn the_requests_of_an_administrator_match_their_fixture() {
         AdminRequest::Salvage,
         AdminRequest::Clients,
     ];
-    assert_complete_fixture("administrator-requests", &requests);
+    assert_complete_fixture("administrator-requests", &requests, &[AdminRequest::DashboardUrl]);
 }
 
 #[test]
@@ -89,7 +91,8 @@ fn the_replies_to_an_administrator_match_their_fixture() {
     ];
     replies.extend(rows().into_iter().map(Box::new).map(AdminReply::Row));
     replies.extend(summaries().into_iter().map(Box::new).map(AdminReply::Summary));
-    assert_complete_fixture("administrator-replies", &replies);
+    let added = [AdminReply::DashboardUrl("url".into())];
+    assert_complete_fixture("administrator-replies", &replies, &added);
 }
 
 fn rows() -> Vec<StateRow> {

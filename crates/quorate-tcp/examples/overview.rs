@@ -4,17 +4,26 @@
 //! cargo run -p quorate-tcp --example overview [-- NAME [INSTANCES]]
 //! ```
 //!
-//! Each line of the input stops another member, and the end of the input ends the program. `NAME`
-//! is the name of a client, and of its lock, queue, schedule and shards. `INSTANCES` is the
-//! number of members in a group, by default 5.
+//! `NAME` is the name of a client, and of its lock, queue, schedule and shards. `INSTANCES` is the
+//! number of members in a group, by default 5. The program prints the address of the dashboard of
+//! member 0, and an endpoint for `quorate --no-tls`. It then runs each line of its input:
+//!
+//! | line | effect |
+//! |---|---|
+//! | `stop N`, `crash N`, `start N` | ends or starts the member 0, 1 or 2 |
+//! | `lock NAME` | holds a lock, or waits for it |
+//! | `enqueue QUEUE` | adds a job |
+//! | `fail QUEUE` | adds a job that has failed, and waits for its retry |
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "a program, for a terminal")]
 
 use std::future::pending;
 use std::time::Duration;
 
+use anyhow::{Context, bail};
 use quorate::client::{LocalConnector, connect};
 use quorate::schedule::Schedule;
 use quorate::{Access, LocalCluster, Store};
+use quorate_tcp::{http, serve_clients_without_tls};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -33,8 +42,9 @@ async fn main() -> anyhow::Result<()> {
     let client_name = name.clone();
     let accept = move || server.accept_from(&client_name, "10.0.0.9:41022", Access::all());
     let client = connect(LocalConnector::new(accept)).await?;
-    let http = quorate_tcp::http::serve(&node, "127.0.0.1:0", "127.0.0.1:0")?;
-    println!("http://{}/", http.dashboard_addr());
+    let cli = serve_clients_without_tls(&node, "127.0.0.1:0", Access::all())?;
+    let http = http::serve(&node, "127.0.0.1:0", "127.0.0.1:0")?;
+    println!("{}\n{}", http.dashboard_url(), cli.local_addr());
 
     let member = node.store();
     for number in 0..instances {
@@ -45,11 +55,47 @@ async fn main() -> anyhow::Result<()> {
     tokio::spawn(client.group("versions").join(&name, format!("{name} 1.4")));
     tokio::spawn(run_queues(member.clone(), client.clone()));
     tokio::spawn(async move { tokio::try_join!(work(member, "reports"), work(client, &name)) });
+    run_input(&cluster, http).await
+}
+
+/// Runs each line of the input, and prints "done" after it.
+async fn run_input(cluster: &LocalCluster, http: http::HttpListener) -> anyhow::Result<()> {
+    let address = http.dashboard_addr();
+    let mut http = Some(http);
+    // This client reconnects, so its locks outlast a restart of the members.
+    let store = cluster.client("shop", Access::all()).await?;
+    let session = store.session(HOUR).await?;
     let mut lines = BufReader::new(stdin()).lines();
-    let mut running = 3;
-    while lines.next_line().await?.is_some() && running > 1 {
-        running -= 1;
-        cluster.stop(running).await?;
+    while let Some(line) = lines.next_line().await? {
+        match line.split_once(' ').context("a line is a command and its argument")? {
+            ("stop", member) => cluster.stop(member.parse()?).await?,
+            ("crash", member) => cluster.crash(member.parse()?).await?,
+            ("start", member) => cluster.start(member.parse()?).await?,
+            ("lock", name) => {
+                let acquire = store.lock(name).acquire().session(&session);
+                tokio::spawn(async move {
+                    let _guard = acquire.await;
+                    pending::<()>().await;
+                });
+            }
+            ("enqueue", queue) => {
+                store.queue(queue).enqueue("").await?;
+            }
+            ("fail", queue) => {
+                let queue = store.queue(queue);
+                queue.enqueue("").await?;
+                tokio::spawn(async move {
+                    queue.work(async |_| Err("the mail server is down")).backoff(HOUR, HOUR).await
+                });
+            }
+            _ => bail!("unknown command: {line}"),
+        }
+        if !cluster.running().contains(&0) {
+            http = None;
+        } else if http.is_none() {
+            http = Some(http::serve(&cluster.node(0)?, "127.0.0.1:0", address)?);
+        }
+        println!("done");
     }
     Ok(())
 }

@@ -332,6 +332,7 @@ impl Access {
             | Command::ProcessGone { .. }
             | Command::ProcessConnected { .. }
             | Command::Tick { .. }
+            | Command::WallTime { .. }
             | Command::CheckState
             | Command::Padding { .. }
             | Command::Continue => Err(self.denied("act as a member")),

@@ -396,7 +396,7 @@ pub(super) fn encode_attempt(
     if !restriction.fences.is_empty() {
         scope.check_fences()?;
     }
-    let payload = command.encode_with(&restriction);
+    let payload = command.downgraded(|| store.info().format).encode_with(&restriction);
 
     check_request_size(payload.len(), &store.backend_limits())?;
     store.backend().check_quota(command)?;
@@ -436,7 +436,7 @@ pub(crate) fn encode_relayed(
 
     access.limit_attempt(command, &mut sent)?;
     sent.attributes.extend(access.restriction(command).attributes);
-    let payload = command.encode_with(&sent);
+    let payload = command.downgraded(|| store.info().format).encode_with(&sent);
     check_request_size(payload.len().saturating_sub(MAX_STAMP_BYTES), &limits)?;
     Ok(payload)
 }

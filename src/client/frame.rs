@@ -194,6 +194,8 @@ pub enum MemberMessage {
         events: Vec<Event>,
         next: Position,
     },
+    /// The format of all further frames has risen. From format 2 on.
+    FormatRisen(Format),
 }
 
 impl_encode!(enum MemberMessage {
@@ -204,6 +206,7 @@ impl_encode!(enum MemberMessage {
     5: Written { sequence, response },
     6: Reply { id, response },
     7: Page { id, events, next },
+    8: FormatRisen(format),
 });
 
 impl Encode for Response {

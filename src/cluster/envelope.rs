@@ -133,6 +133,9 @@ pub enum EnvelopeBody {
     Links(LinkReport),
     /// A member with a higher priority tells the leader that it could vote or lead.
     Fitness(FitnessReport),
+    /// Tells the leader that a job is overdue at this time of the sender's wall clock, in
+    /// milliseconds since the Unix epoch. From format 2 on.
+    WallTime { time: u64 },
 }
 
 /// The records with which a member answers a request of another member.
@@ -298,6 +301,7 @@ bodies! {
     KIND_QUORUM Quorum { 0: message }
     KIND_FITNESS Fitness { 0: report }
     KIND_EXPLICIT_TRANSFER ExplicitTransfer { 0: message }
+    20 WallTime { time: time }
 }
 
 impl EnvelopeBody {
@@ -484,6 +488,7 @@ impl EnvelopeBody {
             | Self::Hello(_)
             | Self::Links(_)
             | Self::Fitness(_)
+            | Self::WallTime { .. }
             | Self::Progress(_) => Lane::Urgent,
             Self::Forward(_)
             | Self::SnapshotOffer { .. }

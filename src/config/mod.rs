@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::format::FormatRange;
 use crate::base::time::timeouts;
 use crate::base::vfs::{ContainedVfs, Vfs};
 use crate::error::Result;
@@ -182,6 +183,11 @@ impl Config {
     /// Returns the [`seeds`](Self::seeds).
     pub fn get_seeds(&self) -> &[String] {
         &self.seeds
+    }
+
+    /// Returns the supported formats up to `max_format`.
+    pub(crate) fn agreed_formats(&self) -> FormatRange {
+        self.formats.up_to(self.max_format.unwrap_or(u8::MAX))
     }
 
     /// Returns the `voters` setting or its default. It applies if this node bootstraps a cluster.

@@ -302,7 +302,8 @@ define_config! {
     /// The cluster moves to the next format as soon as all members run a release that supports that
     /// format. The previous release can then no longer start. To keep a rollback possible, set this
     /// to the current [`Status::format`](crate::Status::format) on at least one member, until you
-    /// trust the new release. The setting never lowers the format.
+    /// trust the new release. The setting never lowers the format. A new cluster begins in the
+    /// newest format that its bootstrap node allows.
     ///
     /// Default: no limit. Minimum: 1.
     max_format(u8): Option<u8> = None, range (1, u8::MAX);

@@ -135,7 +135,8 @@ fn job_bytes(command: &JobCommand) -> usize {
     let key_bytes = |id: &[u8]| VERSION_BYTES + command.queue.len() + id.len();
     match &command.change {
         JobChange::Enqueue(job) => {
-            let keys = if job.outcome_ttl.is_some() { 3 } else { 2 };
+            let keys =
+                2 + usize::from(job.outcome_ttl.is_some()) + usize::from(job.start_time.is_some());
             let ordering_key = job.ordering.as_ref().map_or(0, |terms| terms.key.len());
             keys * key_bytes(&job.id) + ordering_key + job.value.len()
         }

@@ -14,6 +14,8 @@
 //! an unknown field would silently diverge from the members that apply it, so every new field or
 //! variant needs a new format, and decoding accepts only bytes that encoding writes.
 
+use std::borrow::Cow;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::attributes::{AttributeChanges, check_attribute_changes};
@@ -131,6 +133,12 @@ pub enum Command {
         process: LeaseProcess,
         link: u64,
     },
+    /// States that the wall clock has reached `time`, in milliseconds since the Unix epoch, so that
+    /// jobs with an earlier start time can run. Only the leader proposes it, directly to its own
+    /// log.
+    WallTime {
+        time: u64,
+    },
 }
 
 /// The maximum number of leases that one command renews.
@@ -159,6 +167,7 @@ impl_encode!(enum Command {
     21: ProcessGone { process, link, grace },
     22: ProcessConnected { process, link },
     23: Padding { bytes },
+    24: WallTime { time },
 });
 
 const PUT_TAG: u8 = 1;
@@ -292,6 +301,7 @@ impl Command {
             Self::Compact { .. }
             | Self::Revoke { .. }
             | Self::Tick { .. }
+            | Self::WallTime { .. }
             | Self::CheckState
             | Self::Padding { .. }
             | Self::Continue
@@ -302,6 +312,51 @@ impl Command {
             | Self::FinishChange { .. } => true,
         };
         if is_valid { Ok(()) } else { Err(Error::invalid("a field is out of range")) }
+    }
+
+    /// Returns the oldest format that has this command with all its options.
+    pub fn format(&self) -> Format {
+        match self {
+            Self::Job(job) => job.format(),
+            Self::Txn(txn) => txn.format(),
+            Self::WallTime { .. } => Format::SECOND,
+            Self::Put(_)
+            | Self::Delete(_)
+            | Self::Claim(_)
+            | Self::Compact { .. }
+            | Self::Announce(_)
+            | Self::RaiseFormat { .. }
+            | Self::ChangeMembers(_)
+            | Self::FinishChange { .. }
+            | Self::Grant { .. }
+            | Self::Revoke { .. }
+            | Self::Renew { .. }
+            | Self::Tick { .. }
+            | Self::Continue
+            | Self::SetAttributes(_)
+            | Self::OpenOrigin { .. }
+            | Self::CheckState
+            | Self::Padding { .. }
+            | Self::ExtendedPut(_)
+            | Self::ProcessGone { .. }
+            | Self::ProcessConnected { .. } => Format::FIRST,
+        }
+    }
+
+    /// Returns a caller's command without the options that are newer than the format of the
+    /// cluster. So the call works before the format has risen, and only lacks its improvement.
+    pub fn downgraded(&self, cluster_format: impl FnOnce() -> Format) -> Cow<'_, Self> {
+        let needed = self.format();
+        let format = if needed > Format::FIRST { cluster_format() } else { needed };
+        let mut command = Cow::Borrowed(self);
+        if format < needed {
+            match command.to_mut() {
+                Self::Job(job) => job.downgrade(format),
+                Self::Txn(txn) => txn.downgrade(format),
+                _ => {}
+            }
+        }
+        command
     }
 
     /// Returns whether the command can change the keys or the history of the store.
@@ -326,6 +381,7 @@ impl Command {
             | Self::Grant { .. }
             | Self::Renew { .. }
             | Self::Tick { .. }
+            | Self::WallTime { .. }
             | Self::ProcessGone { .. }
             | Self::ProcessConnected { .. }
             | Self::OpenOrigin { .. }
@@ -340,6 +396,7 @@ impl Command {
         matches!(
             self,
             Self::Tick { .. }
+                | Self::WallTime { .. }
                 | Self::Continue
                 | Self::CheckState
                 | Self::Padding { .. }
@@ -396,6 +453,7 @@ impl Command {
             | Self::FinishChange { .. }
             | Self::Grant { .. }
             | Self::Tick { .. }
+            | Self::WallTime { .. }
             | Self::CheckState
             | Self::Padding { .. }
             | Self::Continue
@@ -554,10 +612,11 @@ pub fn encoded_raise(payload: &[u8]) -> Option<Format> {
     }
 }
 
-/// Like [`set_header`] with `Format::FIRST`.
+/// Like [`set_header`], with the oldest format that has the command.
 #[cfg(any(test, feature = "internals"))]
 pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
-    set_header(payload, Format::FIRST, origin);
+    let format = decode_unstamped(payload).map_or(Format::FIRST, |command| command.format());
+    set_header(payload, format, origin);
 }
 
 /// Writes the header into the space that [`Command::encode`] reserved, overwriting any old header.
@@ -602,6 +661,9 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
     let body = crate::base::format::trial::command_body(body, format)?;
     // A member can append a restriction of any size, and all members must decode it.
     let (command, restriction) = decode_body(body, usize::MAX)?;
+    if command.format() > format {
+        return Err(Malformed { what: "command format" });
+    }
     Ok((origin, command, restriction))
 }
 

@@ -202,6 +202,7 @@ impl StateMachine {
                 Ok(clients.open(&name, entry.index, self.limits.max_origins, examined))
             }
             Command::Tick { .. }
+            | Command::WallTime { .. }
             | Command::Continue
             | Command::CheckState
             | Command::Padding { .. }
@@ -268,6 +269,15 @@ impl StateMachine {
             self.change_jobs(left, |step| step.handle_deadlines());
         }
         Ok(CommandResponse::Ticked { expired })
+    }
+
+    /// Ends the waits for the start times up to `time`. If some remain, the leader repeats the
+    /// entry.
+    pub(super) fn reach_wall_time(&mut self, time: u64) -> AppliedEntry {
+        if self.unfinished.is_none() {
+            self.change_jobs(self.limits.max_changes, |step| step.handle_start_times(time));
+        }
+        AppliedEntry::new(None, CommandResponse::Empty)
     }
 
     /// Starts a proposed command that can take several entries.

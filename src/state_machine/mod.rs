@@ -371,6 +371,7 @@ impl StateMachine {
         } else {
             match decode_committed(entry, self.state.format)? {
                 (_, Command::Continue, _) => self.continue_command(entry.index)?,
+                (_, Command::WallTime { time }, _) => self.reach_wall_time(time),
                 (_, Command::CheckState | Command::Padding { .. }, _) => {
                     AppliedEntry::new(None, CommandResponse::Empty)
                 }

@@ -17,7 +17,7 @@ pub use crate::base::codec::{ByteReader, Encode, byte_strings, checksum, decode_
 pub use crate::base::entry::{
     ConfState, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
 };
-pub use crate::base::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT};
+pub use crate::base::format::trial::{NEXT_RELEASE, TRIAL_FORMAT};
 pub use crate::base::ids::{BootId, Incarnation};
 pub use crate::base::members::{ClusterView, ViewMember};
 pub use crate::base::role_records::RoleRecords;
@@ -65,7 +65,7 @@ pub use crate::state_machine::lease::{Lease, LeaseFilter, MAX_TTL_MS};
 pub use crate::state_machine::queue::{
     ClaimCommand, ClaimRef, ClaimResponse, ClaimedJob, JobAck, JobChange, JobCommand, JobEffect,
     JobEnding, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob, OutcomeRecord, RetryPolicy,
-    VALUE_LOST, WorkerRecord,
+    StartRecord, VALUE_LOST, WorkerRecord,
 };
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,
@@ -172,6 +172,15 @@ pub fn with_key_terms(enqueue: Enqueue, terms: KeyTerms) -> Enqueue {
     enqueue.with_key_terms(terms)
 }
 
+/// Like `Enqueue::at`, for a process whose wall clock shows `now`.
+pub fn starting_at(
+    enqueue: Enqueue,
+    time: std::time::SystemTime,
+    now: std::time::SystemTime,
+) -> Enqueue {
+    enqueue.starting_at(time, now)
+}
+
 /// Returns the clock that a runner of schedules on `store` derives from a wall clock. Both clocks
 /// return milliseconds since the Unix epoch.
 pub fn runner_clock<F: Fn() -> u64 + Send + Sync + 'static>(
@@ -262,6 +271,7 @@ pub struct Settings {
     pub bootstrap_if_all_empty: bool,
     pub formats: crate::FormatRange,
     pub max_format: Option<u8>,
+    pub agreed_formats: crate::FormatRange,
     pub tick: Duration,
     pub election_ticks: usize,
     pub election_timeout: Duration,
@@ -286,6 +296,7 @@ impl Settings {
             bootstrap_if_all_empty: config.bootstrap_if_all_empty,
             formats: config.formats,
             max_format: config.max_format,
+            agreed_formats: config.agreed_formats(),
             tick: config.tick(),
             election_ticks: config.election_ticks(),
             election_timeout: config.election_timeout,

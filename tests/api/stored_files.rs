@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 use quorate::inspect::{Inspector, StoredStatus};
+use quorate::internals::{NEXT_RELEASE, with_formats};
 use quorate::{
-    Bytes, Config, Format, LeaseId, LocalCluster, LocalNetwork, Node, Op, Revision, Store,
+    Bytes, Config, Format, FormatRange, LeaseId, LocalCluster, LocalNetwork, Node, Op, Revision,
+    Store,
 };
 use tempfile::TempDir;
 
@@ -188,14 +190,26 @@ fn check_live_data(store: &Store) {
 
 #[test]
 fn the_stored_directory_opens_with_all_its_data() {
+    open_stored_directory(FormatRange::SUPPORTED);
+}
+
+/// BST-27
+#[test]
+fn a_later_release_opens_the_stored_directory_too() {
+    open_stored_directory(NEXT_RELEASE);
+}
+
+fn open_stored_directory(release: FormatRange) {
     let copy = FixtureCopy::new();
     let dir = copy.0.path().join("directory");
     let files = verify(&dir).directory.unwrap();
     let snapshot = files.snapshots.iter().max().unwrap().get();
     assert!(files.history_file_bytes > 0 && files.committed.get() > snapshot + 6, "{files:?}");
 
-    let node = open(config(&dir));
-    node.wait_ready(TIMEOUT).wait().unwrap();
+    let config = with_formats(config(&dir), release);
+    let cluster = LocalCluster::open_with(1, move |_| config.clone()).wait().unwrap();
+    let node = cluster.at(0);
+    cluster.wait_until("the newest format", || node.status().format == release.newest());
     let store = node.store();
     assert_eq!(hash_text(&store), fs::read_to_string(copy.0.path().join("hash")).unwrap());
     let at = |key: &str, revision| store.get(key).at(Revision::new(revision)).wait();

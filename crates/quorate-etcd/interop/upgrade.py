@@ -3,8 +3,8 @@
 
 As in the guide, the first rollout keeps the format, and one member then returns to the old build.
 If the new build has a new format, a second rollout must raise it, and the old build must then refuse
-a directory. No acknowledged write and no lease may be lost. Finally, the new build restores a backup
-of the old build, and serves a client of the old build.
+a directory. No acknowledged write and no lease may be lost, and no state check may fail. Finally, the
+new build restores a backup of the old build in each format, and each build serves the other's client.
 
 Each folder has the programs `quorate-etcd` and `compatibility`. `.ci/check-upgrade` builds them.
 """
@@ -22,7 +22,9 @@ from cluster import (ADDRESS, Cluster, eventually, expect, expect_in, free_port,
                      run_steps)
 from packages import run
 
-WRITES_PER_STEP = 20
+# A step takes at least 2 s, so it contains a state check.
+WRITES_PER_STEP = 100
+STATE_CHECKS = {"corrupt-check-time": "1s"}
 RAISED = "the cluster format has risen"
 
 
@@ -76,8 +78,9 @@ class Upgrade:
 
     def launch(self, member, build, *flags):
         self.cluster.server = build / "quorate-etcd"
-        settings = [f"--{name}={value}" for name, value in self.cluster.settings(member).items()]
-        self.cluster.launch(member, [*settings, *flags])
+        settings = self.cluster.settings(member) | STATE_CHECKS
+        arguments = [f"--{name}={value}" for name, value in settings.items()]
+        self.cluster.launch(member, [*arguments, *flags])
 
     def replace(self, member, build, *flags):
         expect(member.stop(), 0)
@@ -134,15 +137,27 @@ def no_write_and_no_lease_is_lost(upgrade):
         assert int(upgrade.call(member, "lease/timetolive", ID=upgrade.lease)["TTL"]) > 0
 
 
-def an_old_backup_and_an_old_client_work(upgrade):
+def no_state_check_has_failed(upgrade):
+    for member in upgrade.cluster.members:
+        log = (upgrade.cluster.folder / f"{member.name}.log").read_text()
+        expect([line for line in log.splitlines() if "differ" in line], [])
+
+
+def an_old_backup_and_the_clients_of_both_builds_work(upgrade):
     folder = upgrade.cluster.folder
     backup = folder / "backup"
-    address = f"{ADDRESS}:{free_port()}"
     run(upgrade.old / "compatibility", "backup", folder / "source", backup, timeout=60)
-    serve = [upgrade.new / "compatibility", "serve", folder / "restored", backup, address]
-    upgrade.cluster.spawn(serve, "restored.log")
-    eventually(lambda: expect_in("serving", (folder / "restored.log").read_text()))
-    run(upgrade.old / "compatibility", "client", address, timeout=60)
+
+    def check(name, server, client, *max_format):
+        address = f"{ADDRESS}:{free_port()}"
+        serve = [server / "compatibility", "serve", folder / name, backup, address, *max_format]
+        upgrade.cluster.spawn(serve, f"{name}.log")
+        eventually(lambda: expect_in("serving", (folder / f"{name}.log").read_text()))
+        run(client / "compatibility", "client", address, timeout=60)
+
+    check("old-client", upgrade.new, upgrade.old)
+    check("old-client-old-format", upgrade.new, upgrade.old, newest_format(upgrade.old))
+    check("new-client", upgrade.old, upgrade.new)
 
 
 def the_old_build_refuses_a_directory(upgrade):
@@ -161,15 +176,15 @@ def main():
     parser.add_argument("old", type=Path, help="the folder of the old build")
     parser.add_argument("new", type=Path, help="the folder of the new build")
     builds = parser.parse_args()
-    if newest_format(builds.new) - newest_format(builds.old) not in (0, 1):
-        parser.error("the new build must have the format of the old build, or the next one")
+    if newest_format(builds.new) < newest_format(builds.old):
+        parser.error("the new build has an older format than the old build")
     steps = [upgrade_all_members_with_max_format, roll_one_member_back,
              upgrade_all_members_to_the_newest_format, no_write_and_no_lease_is_lost,
-             an_old_backup_and_an_old_client_work]
+             no_state_check_has_failed, an_old_backup_and_the_clients_of_both_builds_work]
     if newest_format(builds.new) > newest_format(builds.old):
         steps.append(the_old_build_refuses_a_directory)
     with Cluster(builds.old / "quorate-etcd") as cluster:
-        cluster.start()
+        cluster.start(STATE_CHECKS)
         run_steps(steps, Upgrade(cluster, builds.old, builds.new))
 
 

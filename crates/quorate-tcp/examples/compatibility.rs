@@ -1,9 +1,9 @@
 //! The parts of `.ci/check-upgrade` that need the library. That script runs builds of two commits
-//! together, so the commands of this program and the data that they write must not change.
+//! together, so the commands of this program and the data that they write can only be extended.
 //!
 //! - `format` prints the newest format of this build.
 //! - `backup DIR FILE` bootstraps a cluster, writes data, and saves a backup.
-//! - `serve DIR FILE ADDRESS` bootstraps a cluster from the backup, and serves clients.
+//! - `serve DIR FILE ADDRESS [MAX_FORMAT]` restores the backup, and serves clients.
 //! - `client ADDRESS` checks the data, and uses a watcher, a lock and a queue.
 #![allow(
     clippy::disallowed_methods,
@@ -13,9 +13,10 @@
 
 use std::env;
 use std::future::pending;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
+use quorate::queue::JobState;
 use quorate::{Access, Config, FormatRange, KeyRange, LocalNetwork, Node};
 use quorate_tcp::{connect_without_tls, serve_clients_without_tls};
 
@@ -29,9 +30,12 @@ async fn main() -> Result<()> {
     match words[..] {
         ["format"] => println!("{}", FormatRange::SUPPORTED.newest().get()),
         ["backup", dir, file] => back_up(dir, file).await?,
-        ["serve", dir, file, address] => serve(dir, file, address).await?,
+        ["serve", dir, file, address] => serve(dir, file, address, u8::MAX).await?,
+        ["serve", dir, file, address, max] => serve(dir, file, address, max.parse()?).await?,
         ["client", address] => run_client(address).await?,
-        _ => bail!("usage: format | backup DIR FILE | serve DIR FILE ADDRESS | client ADDRESS"),
+        _ => {
+            bail!("usage: format | backup DIR FILE | serve DIR FILE ADDRESS [MAX] | client ADDRESS")
+        }
     }
     Ok(())
 }
@@ -39,29 +43,23 @@ async fn main() -> Result<()> {
 async fn back_up(dir: &str, file: &str) -> Result<()> {
     let config = Config::new("a", dir).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
-    wait_for_newest_format(&node).await?;
+    node.wait_ready(TIMEOUT).await?;
     node.store().put("leased", "value").ttl(TTL).await?;
     node.store().queue("jobs").enqueue("stored").ordering_key("key").await?;
     node.backup(file).await?;
     Ok(node.close(TIMEOUT).await?)
 }
 
-async fn serve(dir: &str, file: &str, address: &str) -> Result<()> {
-    let node = Node::open(Config::new("a", dir), LocalNetwork::new().endpoint()).await?;
+async fn serve(dir: &str, file: &str, address: &str, max_format: u8) -> Result<()> {
+    let config = Config::new("a", dir).max_format(max_format);
+    let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
     node.bootstrap_from(file).await?;
-    wait_for_newest_format(&node).await?;
+    node.wait_ready(TIMEOUT).await?;
+    let format = node.status().format.get();
+    ensure!(format == FormatRange::SUPPORTED.newest().get().min(max_format), "format {format}");
     let _listener = serve_clients_without_tls(&node, address, Access::all())?;
     println!("serving");
     pending().await
-}
-
-/// Waits for the raise, because a new cluster begins in the older format of its bootstrap node.
-async fn wait_for_newest_format(node: &Node) -> Result<()> {
-    node.wait_ready(TIMEOUT).await?;
-    while node.status().format != FormatRange::SUPPORTED.newest() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
 }
 
 async fn run_client(address: &str) -> Result<()> {
@@ -82,6 +80,9 @@ async fn run_client(address: &str) -> Result<()> {
         let batch = watcher.next().await.context("the watcher has ended")??;
         ensure!(batch.events().len() == 1, "the event of the job {expected:?} is lost");
     }
+    let later = queue.enqueue("later").at(SystemTime::now() + TTL).await?;
+    let state = queue.info(later.id).await?.map(|job| job.state);
+    ensure!(state == Some(JobState::Delayed), "the job with a start time is {state:?}");
     guard.release().await?;
     Ok(session.close().await?)
 }

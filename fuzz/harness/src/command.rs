@@ -324,7 +324,10 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
             let leases = (0..count).map(|_| (draw.lease(), granted_at(draw.input))).collect();
             Command::Renew { leases, scope: draw.scope() }
         }
-        11 => Command::Tick { advance: draw.input.number() },
+        11 => match draw.input.number() {
+            time if time % 8 == 7 => Command::WallTime { time },
+            advance => Command::Tick { advance },
+        },
         12 => Command::Job(job_command(&mut draw)),
         13 => Command::Claim(claim_command(&mut draw)),
         14 => {
@@ -413,6 +416,7 @@ fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
                 metadata_bytes,
                 priority,
                 delay,
+                start_time: (delay % 2 == 1).then_some(delay),
                 id_window,
                 max_len,
                 ordering,

@@ -6,7 +6,7 @@ use quorate::internals::{
     BootId, ConfState, EnvelopeAddress, Genesis, HEADER_BYTES, Incarnation, MIN_MESSAGE_BYTES,
     Member, SnapshotMetadata, checksum,
 };
-use quorate::{ClusterId, Format, Index, NodeId, Term};
+use quorate::{ClusterId, Format, FormatRange, Index, NodeId, Term};
 
 /// The members that vote.
 pub(super) const VOTERS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
@@ -46,7 +46,7 @@ pub(super) fn genesis() -> Genesis {
     let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
     let members = VOTERS.into_iter().chain([LEARNER]).map(member).collect();
     Genesis {
-        format: Format::FIRST,
+        format: FormatRange::SUPPORTED.newest(),
         cluster: CLUSTER,
         members,
         metadata,

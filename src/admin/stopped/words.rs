@@ -89,6 +89,7 @@ pub(super) fn command(command: &Command) -> String {
         }
         Command::RaiseFormat { format } => format!("raise the format to {format}"),
         Command::Padding { .. } => "test the links of the Raft leader".to_owned(),
+        Command::WallTime { time } => format!("start the jobs that are due at Unix time {time} ms"),
         Command::CheckState => "compare the states of the members".to_owned(),
     }
 }

@@ -8,17 +8,17 @@
 //! | envelopes | the newest format that the sender knows to be in use | `envelope.rs` |
 //! | client frames | the cluster's format, or an older client's newest one | `frame.rs` |
 //!
-//! A release of this library can run a cluster in the release's own format or in the previous
-//! format. It reads the files and the commands of all formats up to its own, so nothing has to be
-//! converted before an upgrade.
+//! A release of this library runs a cluster in any format up to its own, so a directory of any age
+//! opens without a conversion. Its cluster then raises the format one step at a time.
 //!
 //! Nodes tell each other their supported formats in *handshakes*, so the encoding of handshakes
 //! never changes. The handshakes are hellos, probes and their answers, the command `Announce`, and
 //! the first frame from each end of a link. The offset of the format number in the header of a
 //! file, an envelope or a command never changes either.
 //!
-//! To add a format, extend [`FormatRange::SUPPORTED`], choose each changed encoding by the format
-//! (the callers of `trial.rs` show how), and store the new fixtures beside the old ones.
+//! To add a format, raise `Format::NEWEST`, and store the new fixtures beside the old ones. A new
+//! command or option names its format in `Command::format`. The callers of `trial.rs` show how to
+//! change an existing encoding.
 
 #[cfg(any(test, feature = "internals"))]
 pub mod trial;
@@ -50,6 +50,12 @@ pub struct Format(u8);
 impl Format {
     /// Format 1.
     pub const FIRST: Self = Self(1);
+
+    /// Format 2, in which a job keeps its start time.
+    pub(crate) const SECOND: Self = Self(2);
+
+    /// The format of this release.
+    const NEWEST: Self = Self::SECOND;
 
     /// Returns the format with this number, or `None` for 0.
     pub const fn new(number: u8) -> Option<Self> {
@@ -96,7 +102,7 @@ impl fmt::Display for Format {
 ///
 /// let supported = FormatRange::SUPPORTED;
 /// assert!(supported.contains(Format::FIRST));
-/// assert_eq!(supported.to_string(), "format 1");
+/// assert_eq!(supported.to_string(), "formats 1 to 2");
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -106,17 +112,22 @@ pub struct FormatRange {
 }
 
 impl FormatRange {
-    /// The formats of this release: its own, and the one before if there is one.
-    pub const SUPPORTED: Self = Self { oldest: Format::FIRST, newest: Format::FIRST };
+    /// The formats of this release: its own, and all earlier ones.
+    pub const SUPPORTED: Self = Self::of_release(Format::NEWEST);
 
     /// The formats that this release can decode. Test builds include the extra format of
     /// `trial.rs`.
     pub(crate) const READABLE: Self = {
-        let newest = Self::SUPPORTED.newest;
+        let newest = Format::NEWEST;
         #[cfg(any(test, feature = "internals"))]
         let newest = trial::after(newest);
-        Self { oldest: Format::FIRST, newest }
+        Self::of_release(newest)
     };
+
+    /// Returns the formats of a release. No release drops a format, because users store data in it.
+    pub(crate) const fn of_release(newest: Format) -> Self {
+        Self { oldest: Format::FIRST, newest }
+    }
 
     /// Returns the formats from `oldest` to `newest`, or `None` if `newest` is the older one.
     pub fn new(oldest: Format, newest: Format) -> Option<Self> {
@@ -156,13 +167,8 @@ impl FormatRange {
 
     /// Returns the error for a `subject` whose format is outside this range.
     fn refusal(self, number: u32, subject: impl fmt::Display) -> Error {
-        let remedy = if number > self.newest.0.into() {
-            "use a newer release of quorate"
-        } else {
-            "upgrade one release of quorate at a time, and let the format rise after each"
-        };
         let text = format!("{subject} has format {number}, but this release supports {self}");
-        Error::new(ErrorKind::UnsupportedFormat, format!("{text}: {remedy}"))
+        Error::new(ErrorKind::UnsupportedFormat, format!("{text}: use a newer release of quorate"))
     }
 }
 
@@ -214,9 +220,9 @@ mod tests {
 
     #[test]
     fn a_refusal_names_the_format_the_range_and_the_remedy() {
-        let text = |number| range(2, 3).check(Format(number), "x").unwrap_err().to_string();
-        assert!(text(4).starts_with("x has format 4, but this release supports formats 2 to 3"));
-        assert!(text(4).contains("use a newer release") && text(1).contains("one release"));
+        let text = range(1, 3).check(Format(4), "x").unwrap_err().to_string();
+        assert!(text.starts_with("x has format 4, but this release supports formats 1 to 3"));
+        assert!(text.contains("use a newer release"));
         assert!(Format::readable(0, "x").unwrap_err().is_corrupt());
         assert!(Format::readable(257, "x").unwrap_err().is_unsupported_format());
     }

@@ -18,13 +18,7 @@ use crate::base::codec::{Malformed, checksum};
 pub const TRIAL_FORMAT: Format = after(FormatRange::SUPPORTED.newest);
 
 /// The supported formats of an imaginary next release, which introduces [`TRIAL_FORMAT`].
-pub const NEXT_RELEASE: FormatRange =
-    FormatRange { oldest: FormatRange::SUPPORTED.newest, newest: TRIAL_FORMAT };
-
-/// The supported formats of an imaginary later release, which has dropped the formats before
-/// [`TRIAL_FORMAT`].
-pub const RELEASE_AFTER_NEXT: FormatRange =
-    FormatRange { oldest: TRIAL_FORMAT, newest: TRIAL_FORMAT };
+pub const NEXT_RELEASE: FormatRange = FormatRange::of_release(TRIAL_FORMAT);
 
 const CHECKSUM_BYTES: usize = 4;
 

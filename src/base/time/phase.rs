@@ -30,6 +30,11 @@ impl Phase {
         let excess = Duration::from_nanos(wall_time % nanos(step).max(1));
         last.after(interval.saturating_sub(excess).max(interval / 2))
     }
+
+    /// Returns what the wall clock shows at `now`, as the time since the Unix epoch.
+    pub fn wall_time(self, now: Instant) -> Duration {
+        Duration::from_nanos(now.nanos().wrapping_add(self.0))
+    }
 }
 
 /// Follows the [`Phase`] of a node or a client while its wall clock drifts or jumps.

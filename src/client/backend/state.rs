@@ -437,6 +437,13 @@ impl ClientState {
                 return;
             }
             MemberMessage::Welcome { .. } => {}
+            MemberMessage::FormatRisen(format) if FormatRange::SUPPORTED.contains(format) => {
+                cx.info.format = format;
+            }
+            MemberMessage::FormatRisen(_) => {
+                self.fail_link(link, LinkFailure::temporary(INVALID_FRAME));
+                return;
+            }
             MemberMessage::Pong { number, is_current, has_leader, watched, clients } => {
                 self.balancer.on_pong(cx, clients);
                 self.watchers.on_pong(cx, number, watched);

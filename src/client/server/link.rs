@@ -15,7 +15,7 @@ use super::presence::FreezeDetector;
 use super::tasks::LinkTasks;
 use super::watchers::LinkWatchers;
 use crate::base::codec::{ByteReader, Malformed, decode_all};
-use crate::base::format::FormatRange;
+use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Revision};
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::time::{Instant, timeouts};
@@ -60,6 +60,10 @@ pub(super) struct MemberLink {
     client: Arc<ServedClient>,
     limits: Limits,
     stage: LinkStage,
+    /// The format that the client knows to be in use.
+    format: Format,
+    /// The newest format that the client supports.
+    max_format: Format,
     stream: LinkStream,
     /// The pending writes and reads, with ids counted by `last_request`. The client cannot cancel
     /// them, because the node keeps running them in any case.
@@ -125,6 +129,8 @@ impl MemberLink {
             is_page_waiting: false,
             client: Arc::new(client),
             stage: LinkStage::New,
+            format: Format::FIRST,
+            max_format: Format::FIRST,
             stream: LinkStream::default(),
             requests: LinkTasks::default(),
             renewals: LinkTasks::default(),
@@ -257,6 +263,7 @@ impl MemberLink {
 
     fn greet(&mut self, formats: FormatRange, cluster: ClusterId, seen: Revision, token: String) {
         self.stage = LinkStage::Greeted(seen);
+        self.max_format = formats.newest();
         let client = Arc::clone(&self.client);
         self.spawn(Lane::Bulk, 0, async move {
             client
@@ -545,6 +552,11 @@ impl MemberLink {
         let has_leader = watches.has_leader();
         let clients = server.reported_clients();
         self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
+
+        let format = self.client.store.info().format.min(self.max_format);
+        if format > self.format {
+            self.send(MemberMessage::FormatRisen(format));
+        }
     }
 
     /// Makes the link run regularly while it must detect freezes, or send pongs without a ping.
@@ -594,6 +606,10 @@ impl MemberLink {
             self.writes.remove(sequence);
         } else if let MemberMessage::Page { .. } = &message {
             self.is_page_waiting = false;
+        } else if let MemberMessage::Welcome { format, .. } | MemberMessage::FormatRisen(format) =
+            &message
+        {
+            self.format = *format;
         }
         let info = self.client.store.info();
         self.stage = match (self.stage, &message) {

@@ -44,6 +44,7 @@ impl fmt::Display for EnvelopeBody {
             Self::Crash(report) => write!(f, "crash of boot {}", report.boot),
             Self::Links(report) => write!(f, "links, {} cut", report.unheard.len()),
             Self::Fitness(report) => write!(f, "fit for {:?}", report.fit_for),
+            Self::WallTime { time } => write!(f, "a job is overdue at {time}"),
             Self::Progress(_) => f.write_str("progress of the members"),
         }
     }

@@ -6,7 +6,7 @@ use crate::base::members::{ClusterView, ViewMember};
 use crate::cluster::consensus::{LeaderResponse, PossibleCommits};
 use crate::cluster::members::{HelloReply, Verdict};
 use crate::error::ErrorKind;
-use crate::mvcc::tests::fixtures::{assert_fixture, decoded};
+use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, decoded};
 
 const FROM: NodeId = NodeId::new(7);
 
@@ -67,8 +67,12 @@ fn bodies() -> Vec<EnvelopeBody> {
     others.into_iter().chain(acks).chain(bodies_with_parts()).chain(hellos()).collect()
 }
 
+fn second_format_bodies() -> [EnvelopeBody; 1] {
+    [EnvelopeBody::WallTime { time: 1 << 40 }]
+}
+
 fn all_bodies() -> Vec<EnvelopeBody> {
-    bodies().into_iter().chain(quorum_messages()).collect()
+    bodies().into_iter().chain(quorum_messages()).chain(second_format_bodies()).collect()
 }
 
 fn quorum_messages() -> [EnvelopeBody; 4] {
@@ -166,6 +170,7 @@ fn the_envelopes_for_priorities_have_a_fixed_encoding() {
 fn envelopes_of_all_kinds_match_their_fixture() {
     assert_fixture("envelopes", bodies().iter().map(sealed));
     assert_fixture("quorum-messages", quorum_messages().iter().map(sealed));
+    assert_fixture_of(Format::SECOND, "envelopes", second_format_bodies().iter().map(sealed));
     let bodies = all_bodies();
     let tested_elsewhere = [KIND_RAFT, KIND_FITNESS, KIND_EXPLICIT_TRANSFER];
     for kind in (0..=u8::MAX).filter(|kind| !tested_elsewhere.contains(kind)) {

@@ -53,19 +53,13 @@ impl NewMember {
     }
 
     /// Returns the new member if `view` lists the incarnation of this node's next directory.
-    pub(super) fn joiner(
-        cx: &Context,
-        search: &Search,
-        cluster: ClusterId,
-        view: ClusterView,
-    ) -> Option<Self> {
+    pub(super) fn joiner(search: &Search, cluster: ClusterId, view: ClusterView) -> Option<Self> {
         let next = search.next_identity();
         let own =
             view.members.iter().find(|member| member.incarnation == Some(next.incarnation))?;
-        let format = cx.settings.formats.oldest();
         let plan = MemberPlan {
             identity: MemberIdentity { node: own.id, ..next },
-            genesis: Genesis { format, cluster, ..Genesis::default() },
+            genesis: Genesis { cluster, ..Genesis::default() },
             data: InitialData::default(),
             old_files: OldFiles::None,
         };

@@ -105,7 +105,7 @@ impl Core {
             settings;
         machine.set_limits(MachineLimits { max_changes, max_origins, formats });
         let MemberIdentity { node, incarnation, boot } = identity;
-        let format = formats.oldest();
+        let format = Format::FIRST;
         let address =
             EnvelopeAddress { format, cluster, node, incarnation, boot, max_message_bytes };
         let peers = Peers::new(address, ClusterView::default());
@@ -157,6 +157,7 @@ impl Core {
             Input::Time => return Ok(()),
             Input::Phase(phase) => {
                 self.serving.leases.managed.set_phase(phase);
+                self.serving.phase = phase;
                 return Ok(());
             }
             Input::Request(request) => {

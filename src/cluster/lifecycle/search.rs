@@ -530,8 +530,7 @@ impl<'a> SearchHandler<'a> {
             if let Some(reason) = refusal {
                 self.search.refusal = Some(Denial { received_at: self.cx.now, reason });
             }
-            let joiner =
-                view.and_then(|view| NewMember::joiner(self.cx, self.search, cluster, view));
+            let joiner = view.and_then(|view| NewMember::joiner(self.search, cluster, view));
             if let Some(joiner) = joiner {
                 self.search.must_announce = false;
                 return Some(SearchOutcome::Create(Box::new(joiner)));

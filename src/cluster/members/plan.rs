@@ -130,9 +130,7 @@ impl MemberPlan {
         learners.sort_unstable();
         let conf = ConfState { voters: vec![bootstrap_node.id], learners, ..ConfState::default() };
         let genesis = Genesis {
-            // Start with the oldest format, because the other replicas may still run the previous
-            // release.
-            format: settings.formats.oldest(),
+            format: settings.agreed_formats.newest(),
             cluster: ClusterId::new(seed.number(Purpose::Cluster, nth)),
             members: invited.into_iter().chain([bootstrap_node]).collect(),
             metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },

@@ -119,8 +119,7 @@ pub struct Context {
     pub due: DueWork,
     /// Whether the cluster accepts requests, according to the state of this member.
     pub is_open: bool,
-    /// The format of this member's state machine, or the oldest supported format if the member has
-    /// no state yet.
+    /// The format of this member's state machine, or format 1 if the member has no state yet.
     pub format: Format,
     pub counters: CoreCounters,
     /// The reason why this member takes no part in the cluster yet. It is included in the errors of
@@ -138,7 +137,7 @@ impl Context {
         now: Instant,
     ) -> Self {
         Self {
-            format: settings.formats.oldest(),
+            format: Format::FIRST,
             settings,
             identity,
             peers,

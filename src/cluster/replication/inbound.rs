@@ -10,7 +10,7 @@
 //! | sizes and numbers of pieces | when they are decoded, in `envelope.rs` |
 //! | positions of records | when they are decoded; records against their stubs or their list |
 //! | numbers in commands | when they are applied, by the state machine |
-//! | notices, read indexes, versions of views, acknowledged entries, hashes | none: only compared |
+//! | notices, read indexes, view versions, acknowledgments, hashes, times | none: only compared |
 
 use bytes::Bytes;
 
@@ -55,6 +55,7 @@ pub enum ReplicaMessage {
     Fitness(FitnessReport),
     ExplicitTransfer(Message),
     Crash(CrashReport),
+    WallTime(u64),
     Forward(Vec<Bytes>),
     FetchRecords {
         request: u64,
@@ -120,6 +121,7 @@ impl<'a> EnvelopeHandler<'a> {
             EnvelopeBody::ExplicitTransfer(message) => {
                 return Ok(Some(ReplicaMessage::ExplicitTransfer(message)));
             }
+            EnvelopeBody::WallTime { time } => return Ok(Some(ReplicaMessage::WallTime(time))),
             EnvelopeBody::Crash(report) => return Ok(Some(ReplicaMessage::Crash(report))),
             // Drop appends while the disk is too slow, because their entries would accumulate in
             // memory. The leader later sends the entries again, or a snapshot instead.

@@ -64,6 +64,7 @@ mod settings;
 pub mod snapshots;
 pub(super) mod state_checks;
 mod value_reads;
+mod wall_time;
 mod writes;
 
 #[cfg(any(test, feature = "internals"))]

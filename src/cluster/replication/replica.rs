@@ -17,6 +17,7 @@ use super::serving_state::ServingState;
 use super::snapshots::{SnapshotHandler, Snapshots};
 use super::state_checks::{StateCheckHandler, StateChecks};
 use super::value_reads::{ValueHandler, ValueOutcome};
+use super::wall_time;
 use super::writes::{Proposals, WriteHandler, note_logged_writes};
 use crate::base::entry::{Entry, HardState, SnapshotMetadata};
 use crate::base::time::Instant;
@@ -282,6 +283,7 @@ impl RaftReplica {
             ReplicaMessage::Crash(report) => {
                 CrashHandler::new(serving, self).on_report(from, report);
             }
+            ReplicaMessage::WallTime(time) => wall_time::confirm(serving, self, time),
             ReplicaMessage::Hash { report, wants_reply } => {
                 StateCheckHandler::new(serving, self).on_hash(from, &report, wants_reply);
             }
@@ -398,6 +400,7 @@ impl RaftReplica {
             SnapshotHandler::new(serving, self).tick();
         }
         StateCheckHandler::new(serving, self).tick();
+        wall_time::report_overdue_job(serving, self);
         SnapshotHandler::new(serving, self).report_disk();
 
         self.snapshots.tick(&mut serving.cx, serving.machine.mvcc());

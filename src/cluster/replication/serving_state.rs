@@ -12,6 +12,7 @@ use super::value_reads::{ReadFailure, ValueHandler, ValueReads};
 use super::writes::accept_write;
 use crate::base::sync::atomic::{Ordering, fence};
 use crate::base::time::Instant;
+use crate::base::time::phase::Phase;
 use crate::cluster::consensus::Ticket;
 use crate::cluster::io::{DiskInput, Output, ReplicaInput, RequestInput, Response, SnapshotInput};
 use crate::error::{Error, ErrorKind, Result};
@@ -35,6 +36,8 @@ pub struct ServingState {
     /// The ticket of the latest log write, or `None` once that write is durable.
     pub unsynced: Option<Ticket>,
     pub leader_history: LeaderHistory,
+    /// The position of the wall clock.
+    pub phase: Phase,
 }
 
 impl ServingState {
@@ -49,6 +52,7 @@ impl ServingState {
             disk: DiskState::default(),
             unsynced: None,
             leader_history: LeaderHistory::default(),
+            phase: Phase::default(),
             cx,
             machine,
         }
@@ -188,7 +192,7 @@ impl ServingState {
     /// Copies the cluster format and the member list from the state machine into the context.
     pub fn on_members_changed(&mut self) {
         let Self { cx, machine, .. } = self;
-        cx.format = machine.format().max(cx.settings.formats.oldest());
+        cx.format = machine.format();
         cx.peers.address.format = cx.peers.address.format.max(cx.format);
         cx.update_peers(machine.members());
         if cx.is_open != machine.members().is_open() {

@@ -133,6 +133,8 @@ pub struct Proposals {
     /// The last step that this leader has proposed for a command that takes several log entries. It
     /// prevents proposing the same step twice.
     continued: Option<CommandStep>,
+    /// The term and the index of the last entry in which this member has stated the wall time.
+    stated_time: (Term, Index),
 }
 
 /// Identifies one step of a command that takes several log entries.
@@ -185,6 +187,19 @@ impl<'a> WriteHandler<'a> {
     pub fn propose_tick(&mut self) {
         if self.cx.is_leader() && self.machine.tick_demand().is_running {
             self.propose(Vec::new(), true);
+        }
+    }
+
+    /// States the wall time in the log, unless the last such entry is still in flight.
+    pub fn propose_wall_time(&mut self, time: u64) {
+        let term = self.cx.role.term;
+        let (applied, applied_term) = self.machine.applied();
+        if applied_term < term || (term, applied) < self.proposals.stated_time {
+            return;
+        }
+        let payload = self.cx.encode_once(&Command::WallTime { time });
+        if self.propose(vec![payload], true) == Proposal::Accepted {
+            self.proposals.stated_time = (term, self.consensus.last_index());
         }
     }
 

@@ -47,7 +47,6 @@ impl<T: ?Sized> Queue<T> {
             coalesces: false,
             schedule_terms: None,
             is_scheduled: false,
-            has_start_time: false,
             outcome_ttl: None,
             metadata: JobMetadata::new(),
             job: NewJob::default(),
@@ -106,11 +105,10 @@ struct EnqueueMethod {
     schedule_terms: Option<Box<KeyTerms>>,
     /// Whether the job is a run of a schedule.
     is_scheduled: bool,
-    /// Whether the delay was computed from a time, and so is right only for an enqueue now.
-    has_start_time: bool,
     outcome_ttl: Option<Duration>,
     metadata: JobMetadata,
-    /// The priority, the delay and the maximum length. `command` fills in the other fields.
+    /// The priority, the delay, the start time and the maximum length. `command` fills in the other
+    /// fields.
     job: NewJob,
 }
 
@@ -143,17 +141,30 @@ impl Enqueue {
     /// The cluster measures the delay, and counts no time while it has no majority. A delayed
     /// job holds up the later jobs of its [ordering key](Self::ordering_key).
     pub fn delay(mut self, delay: Duration) -> Self {
-        self.call.method_mut().job.delay = millis(delay);
+        let job = &mut self.call.method_mut().job;
+        job.delay = millis(delay);
+        job.start_time = None;
         self
     }
 
-    /// Sets the [`delay`](Self::delay) to the span from now until `time`, by this process's clock.
+    /// Prevents workers from claiming the job before `time`. This replaces a [`delay`](Self::delay).
     ///
-    /// A time in the past means no delay. The job is late by the time that the cluster spends
-    /// without a majority. For repeated runs, use a [schedule](crate::schedule::Schedules).
-    pub fn at(mut self, time: impl Into<SystemTime>) -> Self {
-        self.call.method_mut().has_start_time = true;
-        self.delay(time.into().duration_since(wall_time()).unwrap_or_default())
+    /// The job becomes ready when this process's clock would show `time`, or when the clocks of the
+    /// Raft leader and of another member show it. So an outage does not postpone the job: if its
+    /// time has passed meanwhile, it is ready when the cluster returns. A time in the past means no
+    /// delay. For repeated runs, use a [schedule](crate::schedule::Schedules).
+    ///
+    /// While the cluster has [format](crate::Format) 1, this only sets the delay.
+    pub fn at(self, time: impl Into<SystemTime>) -> Self {
+        self.starting_at(time.into(), wall_time())
+    }
+
+    /// Like [`at`](Self::at), if the wall clock shows `now`.
+    pub(crate) fn starting_at(self, time: SystemTime, now: SystemTime) -> Self {
+        let mut request = self.delay(time.duration_since(now).unwrap_or_default());
+        let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        request.call.method_mut().job.start_time = Some(millis(since_epoch));
+        request
     }
 
     /// Lets the jobs with this key run one at a time, in the order of their enqueues.
@@ -177,7 +188,8 @@ impl Enqueue {
     /// So at most one job of the key runs and one waits, and the last value always runs last. The
     /// job has a new id, value and metadata. It keeps the position and the failed attempts of the
     /// replaced job, and has the more urgent of the two priorities. It has the delay that ends
-    /// first, but a job that has failed waits as long as before.
+    /// first, but a job that has failed waits as long as before. A job with [`at`](Self::at) never
+    /// runs before its own time.
     ///
     /// A key keeps only its newest coalescing dead letter. The request needs an ordering key, and
     /// can have neither an [`id`](Self::id) nor [`keep_outcome`](Self::keep_outcome).
@@ -314,20 +326,19 @@ impl EnqueueMethod {
             id_window,
             ordering_key,
             coalesces,
-            has_start_time,
             outcome_ttl,
             queue: _,
             value: _,
             schedule_terms: _,
             is_scheduled: _,
             metadata: _,
-            job: _,
+            job,
         } = self;
         let text = if id.is_some() || *id_window != DEFAULT_ID_WINDOW {
             "the job has an id or an id window: remove that option"
         } else if ordering_key.is_some() || *coalesces {
             "the schedule orders and replaces its runs itself: remove ordering_key and coalesce"
-        } else if *has_start_time {
+        } else if job.start_time.is_some() {
             "the job has a fixed time, which cannot apply to every run: replace at with delay"
         } else if outcome_ttl.is_some() {
             "no caller receives the receipt of a run: remove keep_outcome"

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Bytes, BytesMut};
 
 use crate::base::codec::{ByteReader, Encode, byte_strings, decode_all, put_bytes};
+use crate::base::format::Format;
 
 /// Resolves a path from the root of the repository. Several packages compile these tests.
 pub fn repository_path(path: &str) -> PathBuf {
@@ -16,7 +17,17 @@ pub fn repository_path(path: &str) -> PathBuf {
 #[expect(clippy::disallowed_methods, reason = "reads and writes the repository's own files")]
 #[track_caller]
 pub fn assert_fixture<T: AsRef<[u8]>>(name: &str, samples: impl IntoIterator<Item = T>) {
-    let path = repository_path("tests/fixtures/format-1").join(name);
+    assert_fixture_of(Format::FIRST, name, samples);
+}
+
+/// Like [`assert_fixture`], for the samples that `format` has added.
+#[track_caller]
+pub fn assert_fixture_of<T: AsRef<[u8]>>(
+    format: Format,
+    name: &str,
+    samples: impl IntoIterator<Item = T>,
+) {
+    let path = repository_path(&format!("tests/fixtures/format-{format}")).join(name);
     let mut found = BytesMut::new();
     samples.into_iter().for_each(|sample| put_bytes(&mut found, sample.as_ref()));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() && !path.exists() {
@@ -26,8 +37,8 @@ pub fn assert_fixture<T: AsRef<[u8]>>(name: &str, samples: impl IntoIterator<Ite
     let equal = byte_strings(&stored).zip(byte_strings(&found)).take_while(|(a, b)| a == b).count();
     assert!(
         stored[..] == found[..],
-        "the encoding of {name} has changed, from sample {equal} on: format 1 is frozen, so the \
-         change needs a new format"
+        "the encoding of {name} has changed, from sample {equal} on: a released format is frozen, so \
+         the change needs a new format"
     );
 }
 

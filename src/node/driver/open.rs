@@ -158,10 +158,7 @@ pub fn open(
 fn check_identity(config: &Config, dirs: &LockedDirs) -> Result<ClusterId> {
     // If the identity file cannot be read, `LockedDirs::open` reports why.
     let Ok(Some(found)) = dirs.identity() else { return Ok(ClusterId::default()) };
-    // Reject only a format that is too new. A stored format that is too old may be out of date: the
-    // cluster may have raised its format since the identity file was written.
-    let format = found.format.max(config.formats.oldest());
-    config.formats.check(format, config.data_dir.display())?;
+    config.formats.check(found.format, config.data_dir.display())?;
     if let Some(mark) = dirs.forked_mark(found.owner.node)? {
         return Err(forked_error(format_args!("an earlier run has created {}", mark.display())));
     }
@@ -309,6 +306,6 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         invitation_ttl: config.invitation_ttl,
         state_check_interval: config.state_check_interval,
         formats: config.formats,
-        agreed_formats: config.formats.up_to(config.max_format.unwrap_or(u8::MAX)),
+        agreed_formats: config.agreed_formats(),
     }
 }

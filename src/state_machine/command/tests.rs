@@ -6,7 +6,7 @@ use super::*;
 use crate::base::codec::decode_all;
 use crate::base::format::{Format, FormatRange};
 use crate::error::ErrorKind;
-use crate::mvcc::tests::fixtures::{assert_fixture, encoded};
+use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, encoded};
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
 use crate::state_machine::queue::{
@@ -112,6 +112,7 @@ fn queue_samples() -> Vec<Command> {
     let policy = RetryPolicy::default();
     let claim = || ClaimRef { id: id.clone(), token: Revision::new(9), lease };
     let job = NewJob {
+        start_time: None,
         id: id.clone(),
         value: "value".into(),
         metadata_bytes: 1,
@@ -365,6 +366,37 @@ fn commands_match_their_fixture() {
     let restrictions = restriction_samples()
         .map(|restriction| restricted(&put(b"k", b"", 0, false), &restriction));
     assert_fixture("commands", samples().iter().map(payload).chain(restrictions));
+}
+
+fn second_format_samples() -> [Command; 3] {
+    let job = NewJob { delay: 300, start_time: Some(1 << 40), ..NewJob::default() };
+    let queue = ReservedKind::Queue.directory(b"q").unwrap();
+    let enqueue = JobCommand { queue, change: JobChange::Enqueue(job) };
+    let in_failure = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };
+    let txn = in_failure(OpCommand::Txn(in_failure(OpCommand::Job(enqueue.clone()))));
+    [Command::Job(enqueue), Command::Txn(txn), Command::WallTime { time: 1 << 40 }]
+}
+
+#[test]
+fn the_commands_of_format_2_match_their_fixture() {
+    assert_fixture_of(Format::SECOND, "commands", second_format_samples().iter().map(payload));
+}
+
+/// BST-26
+#[test]
+fn a_command_of_format_2_is_invalid_in_format_1_unless_it_is_downgraded() {
+    let decode_in_format_1 = |command: &Command| {
+        let mut payload = command.encode();
+        set_header(&mut payload, Format::FIRST, &origin());
+        decode_command(payload.freeze())
+    };
+    for command in second_format_samples() {
+        assert_eq!(decode_command(payload(&command)), Ok((origin(), command.clone())));
+        assert_eq!(decode_in_format_1(&command), Err(Malformed { what: "command format" }));
+        assert_eq!(*command.downgraded(|| Format::SECOND), command);
+        let downgraded = command.downgraded(|| Format::FIRST);
+        assert_eq!(decode_in_format_1(&downgraded).is_ok(), !command.is_from_leader());
+    }
 }
 
 /// MEM-59. The fixtures show that a candidacy without a priority has only its other fields.

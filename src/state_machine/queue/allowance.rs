@@ -52,7 +52,9 @@ impl ErrorAllowance {
             JobPart::Error | JobPart::Result => {
                 Self { granted: 0, used: error_bytes(value_len.min(SHORT_REASON_BYTES)) }
             }
-            JobPart::State(_) | JobPart::Pause | JobPart::Worker => Self::default(),
+            JobPart::State(_) | JobPart::Start | JobPart::Pause | JobPart::Worker => {
+                Self::default()
+            }
         }
     }
 }

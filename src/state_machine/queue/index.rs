@@ -12,7 +12,9 @@ use self::health::StuckQueueSearch;
 use super::allowance::ErrorAllowance;
 use super::attempts::AttemptLog;
 use super::ordering::OrderingIndex;
-use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord, WorkerRecord};
+use super::record::{
+    JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord, StartRecord, WorkerRecord,
+};
 use super::shares::{RetryWaitEnd, WorkerShares};
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Position};
@@ -43,6 +45,8 @@ pub struct JobIndex {
     deadlines: Deadlines,
     /// The ends of id windows, outcomes and dead letters, which only delete keys.
     expiries: Deadlines,
+    /// The start times of jobs. Unlike the other deadlines, they are times of the wall clock.
+    starts: Deadlines,
     /// The keys of the claim records. A short key needs no allocation.
     claims: BTreeMap<ClaimOrder, SmallVec<[u8; 64]>>,
     allowance: ErrorAllowance,
@@ -123,6 +127,9 @@ impl JobIndex {
                     self.expiries.insert((deadline, kv.key().into()));
                 }
             }
+            JobPart::Start => {
+                self.starts.insert((start_deadline(kv), kv.key().into()));
+            }
             JobPart::Pause => {
                 entry(&mut self.queues, job.queue).is_paused = true;
                 self.unclaimed.forget(job.queue);
@@ -184,6 +191,9 @@ impl JobIndex {
                 if let Some(deadline) = outcome_deadline(kv) {
                     self.expiries.remove(&(deadline, kv.key().into()));
                 }
+            }
+            JobPart::Start => {
+                self.starts.remove(&(start_deadline(kv), kv.key().into()));
             }
             JobPart::Pause => self.remove_pause(job.queue),
             JobPart::Worker => self.remove_worker(job.queue, kv.lease_or_zero()),
@@ -326,6 +336,11 @@ impl JobIndex {
         first.map(|((deadline, _), key)| (*deadline, &**key))
     }
 
+    /// Returns the earliest start time, and the key that has it.
+    pub fn first_start(&self) -> Option<(u64, &[u8])> {
+        self.starts.first().map(|((time, _), key)| (*time, &**key))
+    }
+
     /// Returns when the deadlines need a tick, if the last tick was at `now`.
     ///
     /// Delaying the expiries does not extend an id window, because a tick precedes each enqueue.
@@ -361,6 +376,7 @@ impl PartialEq for JobIndex {
             with_dead_letters,
             deadlines,
             expiries,
+            starts,
             claims,
             allowance,
             totals,
@@ -373,9 +389,14 @@ impl PartialEq for JobIndex {
         (queues, deadlines, claims) == (&other.queues, &other.deadlines, &other.claims)
             && *with_dead_letters == other.with_dead_letters
             && *expiries == other.expiries
+            && *starts == other.starts
             && *allowance == other.allowance
             && *totals == other.totals
     }
+}
+
+fn start_deadline(kv: &KeyValue) -> Deadline {
+    (StartRecord::of(kv).time, kv.record().position())
 }
 
 fn outcome_deadline(kv: &KeyValue) -> Option<Deadline> {

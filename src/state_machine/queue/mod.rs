@@ -48,15 +48,16 @@ pub use self::claim::{
 };
 pub use self::index::{JobIndex, QueueCounts};
 pub use self::record::{
-    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, WorkerRecord,
-    receipt,
+    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, StartRecord,
+    WorkerRecord, receipt,
 };
 pub use self::shares::RetryWaitEnd;
 pub(super) use self::step::{JobContext, JobStep};
 pub(super) use self::validator::JobValidator;
 use super::lease::MAX_TTL_MS;
 use super::reserved::ReservedKind;
-use crate::base::codec::impl_encode;
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -140,6 +141,8 @@ pub struct NewJob {
     pub metadata_bytes: u16,
     pub priority: i16,
     pub delay: u64,
+    /// The wall time at which `delay` ends, in milliseconds since the Unix epoch. From format 2 on.
+    pub start_time: Option<u64>,
     /// How long the id stays in use after the job is done.
     pub id_window: u32,
     /// The job is rejected if the queue has this many jobs that are neither dead nor done.
@@ -222,9 +225,6 @@ impl_encode!(enum JobChange {
     11: Register { lease, worker },
     12: ClearOutcomes { receipts },
 });
-impl_encode!(struct NewJob {
-    id, value, metadata_bytes, priority, delay, id_window, max_len, ordering, outcome_ttl
-});
 impl_encode!(struct KeyTerms { key, coalesces, condition });
 impl_encode!(enum KeyCondition { 1: Any, 2: Unclaimed, 3: Free });
 impl_encode!(struct ClaimRef { id, token, lease });
@@ -233,7 +233,66 @@ impl_encode!(enum JobEffect {
     1: Unchanged, 2: Changed, 3: Replaced, 4: Duplicate { state, kept_since }
 });
 
+/// Stands in the place of a new job's delay if a start time and the delay follow. No valid delay is
+/// this long, so a job without a start time has the same encoding in all formats.
+const START_TIME_MARKER: u64 = u64::MAX;
+
+impl Encode for NewJob {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.id.encode_to(out);
+        self.value.encode_to(out);
+        (self.metadata_bytes, self.priority).encode_to(out);
+        if let Some(time) = self.start_time {
+            (START_TIME_MARKER, time).encode_to(out);
+        }
+        (self.delay, self.id_window).encode_to(out);
+        self.max_len.encode_to(out);
+        self.ordering.encode_to(out);
+        self.outcome_ttl.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {
+        let what = "new job";
+        let (id, value) = Encode::decode_from(reader, what)?;
+        let (metadata_bytes, priority) = Encode::decode_from(reader, what)?;
+        let (start_time, delay) = match u64::decode_from(reader, what)? {
+            START_TIME_MARKER => {
+                let (time, delay) = Encode::decode_from(reader, what)?;
+                (Some(time), delay)
+            }
+            delay => (None, delay),
+        };
+        Ok(Self {
+            id,
+            value,
+            metadata_bytes,
+            priority,
+            delay,
+            start_time,
+            id_window: Encode::decode_from(reader, what)?,
+            max_len: Encode::decode_from(reader, what)?,
+            ordering: Encode::decode_from(reader, what)?,
+            outcome_ttl: Encode::decode_from(reader, what)?,
+        })
+    }
+}
+
 impl JobCommand {
+    /// Returns the oldest format that has all options of the command.
+    pub(super) fn format(&self) -> Format {
+        let has_start_time = self.new_job().is_some_and(|job| job.start_time.is_some());
+        if has_start_time { Format::SECOND } else { Format::FIRST }
+    }
+
+    /// Removes the options that `format` lacks. A job without its start time still has its delay.
+    pub(super) fn downgrade(&mut self, format: Format) {
+        if let JobChange::Enqueue(job) = &mut self.change
+            && format < Format::SECOND
+        {
+            job.start_time = None;
+        }
+    }
+
     /// Checks the queue's directory. Also checks that the job id, the failure reason and the
     /// durations are within their limits.
     pub fn check(&self) -> Result<()> {

@@ -4,6 +4,7 @@
 //!   <directory>value/<id>          the metadata and the value, until the job is done
 //!   <directory>error/<id>          the reason for its last failure, as text
 //!   <directory>ready/<id>          its record; or below blocked/, delayed/, claimed/, dead/, done/
+//!   <directory>start/<id>          the wall time for which it waits, from format 2 on
 //!   <directory>outcome/<receipt>   how the job has ended, if its producer has asked for that
 //!   <directory>result/<receipt>    the result or the error that belongs to the outcome
 //!   <directory>~paused             exists while the queue is paused
@@ -90,6 +91,7 @@ pub enum JobPart {
     Value,
     Error,
     State(JobState),
+    Start,
     Outcome,
     Result,
     Pause,
@@ -98,7 +100,7 @@ pub enum JobPart {
 
 impl JobPart {
     /// All kinds, the most frequent first.
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Value,
         Self::State(JobState::Ready),
         Self::State(JobState::Claimed),
@@ -107,6 +109,7 @@ impl JobPart {
         Self::State(JobState::Done),
         Self::State(JobState::Dead),
         Self::Error,
+        Self::Start,
         Self::Outcome,
         Self::Result,
         Self::Pause,
@@ -123,6 +126,7 @@ impl JobPart {
             Self::State(JobState::Claimed) => b"claimed/",
             Self::State(JobState::Dead) => b"dead/",
             Self::State(JobState::Done) => b"done/",
+            Self::Start => b"start/",
             Self::Outcome => b"outcome/",
             Self::Result => RESULT_PART,
             Self::Pause => b"~paused",
@@ -228,6 +232,17 @@ pub struct OutcomeTerms {
     pub ttl: u32,
 }
 
+/// The start time of a blocked or delayed job. It is not part of the [`JobRecord`], because clients
+/// of format 1 decode that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StartRecord {
+    /// In milliseconds since the Unix epoch.
+    pub time: u64,
+    /// The [`until`](JobRecord::until) that the job would have without its start time: the end of
+    /// the backoff of a job that it has replaced, or 0.
+    pub backoff_until: u64,
+}
+
 /// The stored outcome of one enqueue. It exists from the enqueue on, so that a caller can tell an
 /// outcome that will come from one that will not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -286,6 +301,7 @@ impl_encode!(struct JobRecord { order, attempts, id_window, since, until, claim;
 impl_encode!(struct JobOptions { metadata_bytes, turn, outcome });
 impl_encode!(struct KeyTurn { key, joined_at, coalesces, is_superseded });
 impl_encode!(struct OutcomeTerms { enqueued_at, ttl });
+impl_encode!(struct StartRecord { time, backoff_until });
 impl_encode!(struct OutcomeRecord { ending, until });
 impl_encode!(enum JobEnding { 1: Done, 2: Dead, 3: Cancelled });
 impl_encode!(struct WorkerRecord { member, concurrency });
@@ -362,6 +378,13 @@ impl JobRecord {
         if self.attempts == 0 {
             self.until = self.until.min(newer.until);
         }
+    }
+}
+
+impl StartRecord {
+    /// Decodes a record, like [`JobRecord::of`].
+    pub fn of(kv: &KeyValue) -> Self {
+        pinned_value(kv).and_then(|reader| decode_all(reader, "start").ok()).unwrap_or_default()
     }
 }
 

@@ -1,7 +1,9 @@
-//! The transitions of jobs. Each transition changes up to eight keys, in logarithmic time.
+//! The transitions of jobs. Each transition changes a few keys, in logarithmic time.
 //!
 //! A transition first *takes* the record of its job, which removes the job from the index. It ends
 //! with `wait` if the job will run again, and otherwise with `pass_turn`.
+
+mod start_times;
 
 use bytes::{Bytes, BytesMut};
 
@@ -11,7 +13,7 @@ use super::index::{JobIndex, StoredRecord};
 use super::ordering::{KeyState, KeyedJob};
 use super::record::{
     ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyBuffer,
-    KeyTurn, OutcomeRecord, OutcomeTerms, WorkerRecord, all_jobs, receipt,
+    KeyTurn, OutcomeRecord, OutcomeTerms, StartRecord, WorkerRecord, all_jobs, receipt,
 };
 use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobEffect,
@@ -184,6 +186,9 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let job = JobKey { queue, id: generated.as_ref().map_or(&new.id, String::as_bytes) };
         self.put_data(JobPart::Value, &job.buffered(JobPart::Value), &new.value);
         self.put_outcome(job, &record, None, b"");
+        if let Some(time) = new.start_time.filter(|_| new.delay > 0) {
+            self.put_start(job, StartRecord { time, backoff_until: 0 });
+        }
 
         let Some(terms) = &new.ordering else {
             self.wait(job, record);
@@ -232,9 +237,14 @@ impl<'s, 'a> JobStep<'s, 'a> {
     fn replace(&mut self, replaced: &KeyedJob, job: JobKey<'_>, new: &JobRecord) {
         let old = JobKey { id: &replaced.id, ..job };
         let mut record = self.get(old, replaced.state).expect("the index has only live records");
-        record.coalesce(new);
+        self.coalesce(old, &mut record, job.id, new);
         self.index.shares.move_failures(old, job.id);
-        if replaced.state == JobState::Delayed && record.until == 0 {
+        let changes_state = match replaced.state {
+            JobState::Delayed => record.until == 0,
+            JobState::Ready => record.until > 0,
+            _ => false,
+        };
+        if changes_state {
             self.wait(job, record);
         } else {
             self.put_record(job, replaced.state, &record, NO_LEASE);
@@ -330,7 +340,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         record.until = self.end_of(delay);
         let newer = self.merge_with_next(job, &mut record);
         let job = JobKey { id: newer.as_deref().unwrap_or(job.id), ..job };
-        if delay == 0 {
+        if delay == 0 && record.until == 0 {
             let waited = record.claim.take().unwrap_or_default().waited;
             record.since = record.since.saturating_sub(waited);
             self.put_record(job, JobState::Ready, &record, NO_LEASE);
@@ -366,7 +376,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let key = record.ordering_key().filter(|_| record.coalesces())?;
         let next = self.index.ordering(job.queue).first(key).filter(|next| next.coalesces)?.clone();
         let newer = self.take(JobKey { id: &next.id, ..job }, next.state);
-        record.coalesce(&newer.expect("the index has only live records"));
+        self.coalesce(job, record, &next.id, &newer.expect("the index has only live records"));
         self.delete(&job.buffered(JobPart::Value));
         self.index.shares.move_failures(job, &next.id);
         Some(next.id)
@@ -394,6 +404,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             self.index.attempts.record(self.now, job, &record, AttemptResult::Cancelled);
         }
         self.take(job, state);
+        self.take_start(job);
         self.delete_data(job, &record);
         // A dead letter has its outcome already, and holds up no other job.
         if state.is_unfinished() {
@@ -408,6 +419,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         match self.find(job) {
             Some((JobState::Delayed, record)) => {
                 self.take(job, JobState::Delayed);
+                self.take_start(job);
                 self.wait(job, JobRecord { until: 0, ..record });
             }
             Some((JobState::Dead, record)) if !record.is_superseded() => {
@@ -502,7 +514,10 @@ impl<'s, 'a> JobStep<'s, 'a> {
     /// Puts a job at the end of the queue, or delays it until the time in its record.
     fn wait(&mut self, job: JobKey<'_>, mut record: JobRecord) {
         record.order.position = self.step.next_position();
-        if record.until == 0 || record.until < self.now {
+        if record.until == 0 {
+            self.enter(job, JobState::Ready, record);
+        } else if record.until < self.now {
+            self.take_start(job);
             self.enter(job, JobState::Ready, JobRecord { until: 0, ..record });
         } else {
             self.enter(job, JobState::Delayed, record);

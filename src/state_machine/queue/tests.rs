@@ -16,7 +16,8 @@ use crate::state_machine::clock::MAX_CLOCK_MS;
 use crate::state_machine::tests::genesis;
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{
-    Command, CommandResponse, MachineLimits, Origin, StateMachine, decode_command, set_origin,
+    Command, CommandResponse, Genesis, MachineLimits, Origin, StateMachine, decode_command,
+    set_origin,
 };
 use crate::testing::effort::proptest_cases;
 use crate::testing::reload::reload;
@@ -51,7 +52,8 @@ fn any_job(bits: u16) -> JobChange {
     };
     JobChange::Enqueue(NewJob {
         id: ["", "", "a", "b"][field(8)].into(),
-        delay: [0, 0, 0, 5][field(10)],
+        delay: [0, 0, 5, 5][field(10)],
+        start_time: (field(10) == 2).then_some(field(12) as u64),
         id_window: [0, 0, 9, 9][field(12)],
         max_len: [None, Some(1), Some(2), Some(3)][field(14)],
         outcome_ttl: (field(2) == 0).then_some(7),
@@ -67,7 +69,7 @@ fn transaction(changes: impl IntoIterator<Item = JobChange>) -> Command {
 
 /// Returns random arguments for [`QueueTester::draw`].
 fn steps(max: usize) -> impl Strategy<Value = Vec<(u8, u16)>> {
-    proptest::collection::vec((0_u8..27, any::<u16>()), 1..max)
+    proptest::collection::vec((0_u8..28, any::<u16>()), 1..max)
 }
 
 fn batch(tag: u64, max_jobs: usize) -> ClaimCommand {
@@ -90,7 +92,7 @@ struct QueueTester(StateMachine);
 
 impl QueueTester {
     fn new(max_changes: usize) -> Self {
-        let mut tester = Self(StateMachine::new(genesis()));
+        let mut tester = Self(StateMachine::new(Genesis { format: Format::SECOND, ..genesis() }));
         tester.0.set_limits(MachineLimits::with_max_changes(max_changes));
         tester.apply(&Command::Tick { advance: 1 });
         tester.apply(&grant());
@@ -169,6 +171,7 @@ impl QueueTester {
                 return Command::Claim(ClaimCommand { acks, ..batch(1, number.into()) });
             }
             24 => return Command::Claim(ClaimCommand { is_standing: true, ..batch(span, 2) }),
+            25 => return Command::WallTime { time: span / 2 },
             _ => return Command::Tick { advance: span },
         }))
     }
@@ -198,6 +201,14 @@ impl QueueTester {
             if let Some(terms) = record.options.outcome.filter(|_| state.is_unfinished()) {
                 let receipt = receipt(&id, terms.enqueued_at);
                 expected.insert(JobKey { queue, id: receipt.as_bytes() }.of(JobPart::Outcome));
+            }
+        }
+        for kv in self.keys() {
+            if let (job, JobPart::Start) = JobKey::parse(kv.key()).unwrap() {
+                let waits = |(id, state, _): &(Bytes, _, _)| {
+                    id == job.id && matches!(state, JobState::Blocked | JobState::Delayed)
+                };
+                assert!(self.records().iter().any(waits), "{job:?} has a needless start time");
             }
         }
         let needs_job = |kv: &KeyValue| match JobKey::parse(kv.key()).unwrap().1 {

@@ -47,6 +47,7 @@ use bytes::Bytes;
 
 use super::queue::{JobCommand, JobEffect, JobKey, JobResponse};
 use super::restriction::KeyIdentity;
+use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage};
 
@@ -291,6 +292,27 @@ impl TxnCommand {
             OpCommand::Txn(nested) => nested.changes_jobs(),
             other => matches!(other, OpCommand::Job(_)),
         })
+    }
+
+    /// See [`Command::format`](super::Command::format).
+    pub(super) fn format(&self) -> Format {
+        let formats = self.success.iter().chain(&self.failure).map(|op| match op {
+            OpCommand::Txn(nested) => nested.format(),
+            OpCommand::Job(job) => job.format(),
+            OpCommand::Put(_) | OpCommand::Range(_) | OpCommand::Delete(_) => Format::FIRST,
+        });
+        formats.max().unwrap_or(Format::FIRST)
+    }
+
+    /// See [`Command::downgraded`](super::Command::downgraded).
+    pub(super) fn downgrade(&mut self, format: Format) {
+        for op in self.success.iter_mut().chain(&mut self.failure) {
+            match op {
+                OpCommand::Txn(nested) => nested.downgrade(format),
+                OpCommand::Job(job) => job.downgrade(format),
+                OpCommand::Put(_) | OpCommand::Range(_) | OpCommand::Delete(_) => {}
+            }
+        }
     }
 
     fn branch(&self, succeeded: bool) -> &[OpCommand] {

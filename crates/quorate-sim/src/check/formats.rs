@@ -23,8 +23,8 @@ use quorate::{Format, FormatRange, Index, NodeId};
 /// cluster.
 #[derive(Debug, Default)]
 pub struct FormatChecker {
-    /// Whether any machine has run a different release of the library. Until then, only one format
-    /// exists.
+    /// Whether any machine has run a different release of the library, or has held the format back.
+    /// Until then, only one format exists.
     has_releases: bool,
     /// The newest format seen in any member's state.
     newest: Format,
@@ -43,7 +43,6 @@ impl FormatChecker {
     fn observe(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let format = core.machine().format();
-        self.newest = self.newest.max(format);
         let applied = view.applied.index;
         if self.risen_at.is_some_and(|at| at <= applied) && format < TRIAL_FORMAT && is_open(core) {
             return Err(format!(
@@ -71,7 +70,9 @@ impl FormatChecker {
         }
         let is_new = |path: &PathBuf| {
             path.starts_with(&node.settings.data_dir)
-                && node.file_format(path) == Some(TRIAL_FORMAT)
+                && node
+                    .file_format(path)
+                    .is_some_and(|format| self.newest < format && format <= TRIAL_FORMAT)
         };
         let found = node.disk.paths().into_iter().find(is_new);
         found.map_or(Ok(()), |path| Err(self.too_early(&path.display().to_string())))
@@ -89,8 +90,13 @@ impl Checker for FormatChecker {
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         if matches!(event, MemberEvent::Opened { .. }) {
-            let is_other = |node: &SimNode| node.settings.formats != FormatRange::SUPPORTED;
+            let is_other = |node: &SimNode| {
+                [node.settings.formats, node.settings.agreed_formats] != [FormatRange::SUPPORTED; 2]
+            };
             self.has_releases |= clocks.nodes.iter().any(is_other);
+        }
+        if let Some((_, core)) = event.core() {
+            self.newest = self.newest.max(core.machine().format());
         }
         match *event {
             _ if !self.has_releases => Ok(()),
@@ -108,16 +114,11 @@ impl Checker for FormatChecker {
     }
 
     fn on_unsupported_format(&mut self, release: FormatRange) -> CheckOutcome {
-        let is_explained = match (release.contains(Format::FIRST), release.contains(TRIAL_FORMAT)) {
-            (false, _) => true,
-            (true, true) => false,
-            (true, false) => {
-                self.risen_at = self.risen_at.or(self.last_raise);
-                self.risen_at.is_some() || self.newest == TRIAL_FORMAT
+        if !release.contains(TRIAL_FORMAT) {
+            self.risen_at = self.risen_at.or(self.last_raise);
+            if self.risen_at.is_some() || self.newest == TRIAL_FORMAT {
+                return Ok(());
             }
-        };
-        if is_explained {
-            return Ok(());
         }
         Err(format!("BST-27: a release with {release} stops, but the format is {}", self.newest))
     }

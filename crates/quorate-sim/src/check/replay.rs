@@ -254,6 +254,7 @@ impl Replay {
         if !matches!(
             command,
             Command::Tick { .. }
+                | Command::WallTime { .. }
                 | Command::CheckState
                 | Command::Padding { .. }
                 | Command::Compact { .. }
@@ -293,6 +294,13 @@ impl Replay {
         let command = match (command, &applied.response) {
             (Command::Continue, CommandResponse::Unfinished) => return Ok(()),
             (Command::Continue, _) => self.unfinished.take(),
+            (Command::WallTime { time }, _) => {
+                if !was_unfinished {
+                    let executed = self.execute_wall_time(time);
+                    executed.map_err(|message| format!("entry {}: {message}", entry.index))?;
+                }
+                None
+            }
             // A membership change also completes in a later entry. It is not stored in
             // `unfinished`, because other commands do not wait for it.
             (Command::ChangeMembers(_), CommandResponse::Unfinished) => return Ok(()),

@@ -247,7 +247,7 @@ fn change(frame: Bytes, earlier: Option<Bytes>, input: &mut CaseReader<'_>) -> B
             | MemberMessage::Written { response, .. }
             | MemberMessage::Reply { response, .. },
         ) => *response = earlier.and_then(response_in).unwrap_or(Response::Done),
-        (_, MemberMessage::Refused(_)) => {}
+        (_, MemberMessage::Refused(_) | MemberMessage::FormatRisen(_)) => {}
     }
     changed.encode()
 }

@@ -22,8 +22,8 @@ use quorate::client::Link;
 use quorate::internals::{
     ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, Command, CommandResponse,
     EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream, Lookup,
-    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TurnQuery,
-    TxnCommand,
+    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TRIAL_FORMAT,
+    TurnQuery, TxnCommand,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -213,7 +213,7 @@ impl ForgedClient {
                 let formats = if input.number() == 0 {
                     FormatRange::SUPPORTED
                 } else {
-                    quorate::internals::RELEASE_AFTER_NEXT
+                    FormatRange::new(TRIAL_FORMAT, TRIAL_FORMAT).expect("the range has a format")
                 };
                 let cluster = ClusterId::new(input.number());
                 ClientFrame::Hello {

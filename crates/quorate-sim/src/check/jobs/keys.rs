@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::model::{JobPositions, ReferenceClaim, ReferenceJob, ReferenceOutcome};
-use quorate::internals::{JobRecord, OutcomeRecord, Record, WorkerRecord, key_value};
+use quorate::internals::{JobRecord, OutcomeRecord, Record, StartRecord, WorkerRecord, key_value};
 use quorate::queue::JobState;
 use quorate::{KeyValue, LeaseId, Revision};
 
@@ -189,9 +189,10 @@ impl StoredJobs {
         let get = |part| self.0.get(&name.key(part));
         let value = get("value").map(KeyValue::value_bytes);
         let error = get("error").map(KeyValue::value_bytes);
+        let start = get("start");
         let states = STATES.into_iter().filter_map(|(part, state)| Some((state, get(part)?)));
         let (state, kv) = match states.collect::<Vec<_>>()[..] {
-            [] if value.is_none() && error.is_none() => return Ok(None),
+            [] if value.is_none() && error.is_none() && start.is_none() => return Ok(None),
             [(state, kv)] if (state == JobState::Claimed) == kv.lease().is_some() => (state, kv),
             ref states => {
                 return Err(format!(
@@ -229,11 +230,13 @@ impl StoredJobs {
                 enqueue: None,
                 in_queue: order.position,
                 in_key: turn.joined_at,
+                at_start: order.position,
             },
             attempts,
             id_window: id_window.into(),
             since,
             until: Some(until).filter(|until| *until > 0),
+            start: start.map(StartRecord::of),
             claim: claim.map(|terms| ReferenceClaim {
                 token,
                 lease,

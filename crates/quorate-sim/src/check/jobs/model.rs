@@ -6,6 +6,7 @@
 
 mod claims;
 mod ordering;
+mod start_times;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -18,7 +19,7 @@ use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
 use quorate::internals::{
     ClaimRef, JobChange, JobCommand, JobEffect, JobEnding, NewJob, Rejection, RetryPolicy,
-    VALUE_LOST, WorkerRecord,
+    StartRecord, VALUE_LOST, WorkerRecord,
 };
 use quorate::queue::JobState;
 use quorate::{LeaseId, Revision, Term};
@@ -76,6 +77,7 @@ pub struct ReferenceJob {
     /// The last millisecond that the job spends in its current state, if that state has a deadline.
     /// For a blocked job, it is the last millisecond of the delay.
     pub until: Option<u64>,
+    pub start: Option<StartRecord>,
     pub claim: Option<ReferenceClaim>,
 }
 
@@ -93,6 +95,8 @@ pub struct JobPositions {
     pub enqueue: Option<EnqueuePosition>,
     pub in_queue: Position,
     pub in_key: Position,
+    /// The order among the jobs with the same start time.
+    pub at_start: Position,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -370,11 +374,16 @@ impl ReferenceJobs {
                 enqueue: Some(enqueued),
                 in_queue: position,
                 in_key: position,
+                at_start: position,
             },
             attempts: 0,
             id_window: if new.id.is_empty() { 0 } else { new.id_window.into() },
             since: self.now,
             until: self.end_of(new.delay),
+            start: new
+                .start_time
+                .filter(|_| new.delay > 0)
+                .map(|time| StartRecord { time, backoff_until: 0 }),
             claim: None,
         };
         self.jobs.insert(name.clone(), job);
@@ -594,6 +603,7 @@ impl ReferenceJobs {
         let position = self.next_position(at);
         let job = self.enter(name, state, 0);
         job.until = until;
+        job.start = job.start.filter(|_| until.is_some());
         job.positions.in_queue = position;
     }
 
@@ -769,6 +779,12 @@ impl OpenChoices {
             && (latest - self.jitter..=latest).contains(&chosen)
         {
             expected.until = actual.until;
+        }
+        if let (Some(chosen), Some(latest)) = (actual.start, &mut expected.start)
+            && (latest.backoff_until - self.jitter..=latest.backoff_until)
+                .contains(&chosen.backoff_until)
+        {
+            latest.backoff_until = chosen.backoff_until;
         }
         if let (Some(reason), Some(part)) = (&actual.error, &expected.error)
             && self.is_reason_partial

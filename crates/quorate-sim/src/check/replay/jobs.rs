@@ -82,6 +82,19 @@ impl Replay {
         Ok(())
     }
 
+    /// Executes an entry that states the wall time.
+    pub(super) fn execute_wall_time(&mut self, time: u64) -> CheckOutcome {
+        let at = self.model.revision().next();
+        let left = self.jobs.pass_start_times(time, &self.written_jobs(at), at);
+        self.adopt_revision(at)?;
+        match left {
+            Some(name) if self.model.between(at..=at).len() < self.limits.max_changes => {
+                Err(format!("job invariant 1: the wall time {time} leaves {name:?}, which is due"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn end_lease(&mut self, lease: LeaseId, has_expired: bool) -> CheckOutcome {
         let at = self.model.revision().next();
         self.model.revoke(lease, &Bytes::new());

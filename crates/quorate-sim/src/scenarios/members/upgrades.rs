@@ -6,8 +6,8 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 use quorate::internals::{
-    BootId, Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT,
-    encoded_raise, with_formats,
+    BootId, Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, TRIAL_FORMAT, encoded_raise,
+    with_formats,
 };
 use quorate::members::MemberState;
 use quorate::{Access, Config, Format, FormatRange};
@@ -163,7 +163,7 @@ fn the_format_rises_after_the_last_upgrade_and_each_member_saves_it() {
 #[test]
 fn a_limit_on_one_member_keeps_the_rollback_possible() {
     let scenario = MemberScenario::new(3);
-    scenario.deploy("b", NEXT_RELEASE, Format::FIRST.get());
+    scenario.deploy("b", NEXT_RELEASE, THIS_RELEASE.newest().get());
     scenario.upgrade("a");
     scenario.upgrade("c");
     scenario.assert_held();
@@ -261,7 +261,7 @@ fn the_old_release_refuses_a_directory_after_the_rise() {
             "a",
             THIS_RELEASE,
             "refuses",
-            "format 2, but this release supports format 1",
+            "format 3, but this release supports formats 1 to 2",
         );
         scenario.upgrade("a");
     }
@@ -283,7 +283,7 @@ fn the_old_release_refuses_a_raise_that_only_the_log_has() {
     scenario.kill("c");
     assert!(!scenario.has_new_snapshot("c"));
     let before = scenario.files("c");
-    scenario.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 2");
+    scenario.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 3");
     assert!(scenario.files("c") == before, "the open has changed a file");
     scenario.upgrade("c");
     scenario.await_rise();
@@ -300,7 +300,7 @@ fn the_old_release_halts_if_it_has_missed_the_raise() {
         "c",
         THIS_RELEASE,
         "halts",
-        "format 2, but this release supports format 1",
+        "format 3, but this release supports formats 1 to 2",
     );
     scenario.upgrade("c");
     scenario.await_rise();
@@ -310,25 +310,31 @@ fn the_old_release_halts_if_it_has_missed_the_raise() {
 
 /// BST-27
 #[test]
-fn an_upgrade_cannot_skip_a_format() {
-    let scenario = MemberScenario::new(3);
-    scenario.assert_stops(
-        "c",
-        RELEASE_AFTER_NEXT,
-        "refuses",
-        "upgrade one release of quorate at a time",
-    );
-    scenario.deploy("c", THIS_RELEASE, u8::MAX);
-    scenario.settle_with_voters("a b c");
+fn an_upgrade_can_skip_a_release() {
+    for is_rolling in [true, false] {
+        let scenario = MemberScenario::with(3, |config| config.max_format(1));
+        scenario.put("a", 1);
+        assert_eq!(scenario.inspect("a", Core::format), Format::FIRST);
+        if is_rolling {
+            scenario.upgrade_all();
+        } else {
+            for name in ALL {
+                scenario.crash(name).unwrap();
+            }
+            for name in ALL {
+                scenario.install(name, NEXT_RELEASE, u8::MAX);
+            }
+            scenario.await_rise();
+        }
+        scenario.settle_with_voters("a b c");
+    }
 }
 
 /// BST-27
 #[test]
-fn a_member_catches_up_with_the_raise_beside_the_release_after_next() {
+fn a_member_catches_up_with_a_raise_that_it_has_missed() {
     let scenario = MemberScenario::new(3);
     scenario.rise_without_c();
-    scenario.deploy("a", RELEASE_AFTER_NEXT, u8::MAX);
-    scenario.deploy("b", RELEASE_AFTER_NEXT, u8::MAX);
     scenario.start_and_wait("c");
     scenario.await_rise();
     scenario.settle_with_voters("a b c");
@@ -341,8 +347,8 @@ fn a_replica_with_the_old_release_cannot_join() {
     scenario.upgrade_all();
     scenario.join("d", "d").unwrap();
     scenario.advance(ELECTION * 3);
-    scenario.assert_obstacle("d", "supports formats 1 to 2, has format 2");
-    scenario.assert_obstacle("d", "this release supports format 1");
+    scenario.assert_obstacle("d", "supports formats 1 to 3, has format 3");
+    scenario.assert_obstacle("d", "this release supports formats 1 to 2");
     assert!(scenario.files("d").values().all(Vec::is_empty));
     assert_eq!(scenario.list("a").members.len(), 3);
     scenario.upgrade("d");
@@ -353,7 +359,7 @@ fn a_replica_with_the_old_release_cannot_join() {
 
 /// BST-28
 #[test]
-fn a_client_works_with_the_next_release_but_not_with_the_one_after() {
+fn a_client_works_with_the_next_release() {
     let scenario = MemberScenario::new(3);
     let connect = || scenario.finish(scenario.connect("worker", Access::all()));
     let earlier = connect().unwrap();
@@ -362,20 +368,12 @@ fn a_client_works_with_the_next_release_but_not_with_the_one_after() {
         scenario.block_on(store.put("client", "1")).unwrap().unwrap();
         assert!(scenario.block_on(store.get("client")).unwrap().unwrap().kv.is_some());
     }
-    for name in ALL {
-        scenario.deploy(name, RELEASE_AFTER_NEXT, u8::MAX);
-    }
-    let error = connect().map(drop).unwrap_err();
-    assert!(error.is_unsupported_format(), "{error}");
-    for range in ["the client supports format 1", "the member supports format 2"] {
-        assert!(error.to_string().contains(range), "{error}");
-    }
 }
 
 /// BST-28
 #[test]
 fn a_backup_of_each_format_bootstraps_a_cluster_of_that_format() {
-    let old = MemberScenario::new(3);
+    let old = MemberScenario::with(3, |config| config.max_format(1));
     old.put("a", 1);
     let first = old.backup("a").unwrap();
     old.upgrade_all();

@@ -20,7 +20,7 @@ use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::world::World;
 use quorate::internals::{Core, Member, NEXT_RELEASE, TRIAL_FORMAT, with_formats};
-use quorate::{Config, Format, FormatRange};
+use quorate::{Config, FormatRange};
 
 /// The value of `max_format` that allows every format.
 const NO_LIMIT: u8 = u8::MAX;
@@ -65,10 +65,10 @@ impl Rollout {
 
     async fn run(mut self) {
         let clock = self.cluster.clock();
-        let first = Format::FIRST.get();
+        let held = FormatRange::SUPPORTED.newest().get();
         let held_until = self.rng.duration(Duration::ZERO, self.duration / 2);
         while clock.now() < held_until {
-            if self.rng.chance(300_000) || !self.upgrade_one(first) {
+            if self.rng.chance(300_000) || !self.upgrade_one(held) {
                 self.roll_back_one();
             }
             self.rest(self.pause).await;

@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::{Guard, HolderChecks, ProcessId};
-use quorate::internals::{KeyCondition, KeyTerms, with_decoder, with_key_terms};
+use quorate::internals::{KeyCondition, KeyTerms, starting_at, with_decoder, with_key_terms};
 use quorate::queue::{Enqueue, Job, Queue};
 use quorate::{Compare, Error, ErrorKind, Op, Result, Revision, Store, WriteOutcome};
 
@@ -80,6 +80,10 @@ pub(super) fn draw_enqueue(
     let delay = if rng.chance(300_000) { draw_span(rng) } else { Duration::ZERO };
     let priority = i16::try_from(rng.below(PRIORITIES)).unwrap_or_default() - 1;
     let mut call = queue.enqueue(value.clone()).delay(delay).priority(priority);
+    if delay.subsec_millis() % 3 == 1 {
+        // The wall clocks of a run begin at 0, and reach some of these times during the delay.
+        call = starting_at(call, UNIX_EPOCH + delay * 20, UNIX_EPOCH + delay * 19);
+    }
     if rng.chance(200_000) {
         call = call.max_len(rng.below(6));
     }

@@ -33,7 +33,7 @@ impl Release {
             Self::Previous => config,
             Self::Next => with_formats(config, NEXT_RELEASE),
             Self::NextHeldBack => {
-                with_formats(config, NEXT_RELEASE).max_format(NEXT_RELEASE.oldest().get())
+                with_formats(config, NEXT_RELEASE).max_format(FormatRange::SUPPORTED.newest().get())
             }
         }
     }

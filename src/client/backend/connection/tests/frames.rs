@@ -7,7 +7,7 @@ use crate::base::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision,
 use crate::client::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite};
 use crate::client::stream::whole_frame;
 use crate::error::{Error, ErrorKind};
-use crate::mvcc::tests::fixtures::{assert_fixture, decoded, encoded};
+use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, decoded, encoded};
 use crate::mvcc::{
     EventFilter, KeyRange, KeyValue, RangePage, RangeSet, Record, RecordFields, RecordPages,
 };
@@ -343,4 +343,6 @@ fn the_frames_of_a_member_match_their_fixture() {
         whole_frame(Lane::Bulk, &frame)
     };
     assert_fixture("member-frames", messages.into_iter().map(encode));
+    let risen = MemberMessage::FormatRisen(Format::SECOND);
+    assert_fixture_of(Format::SECOND, "member-frames", [risen].map(encode));
 }

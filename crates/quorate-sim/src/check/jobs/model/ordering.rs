@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{JobName, JobPositions, ReferenceJob, ReferenceJobs};
 use crate::coverage::RarePath;
 use quorate::Revision;
-use quorate::internals::{KeyCondition, NewJob};
+use quorate::internals::{KeyCondition, NewJob, StartRecord};
 use quorate::queue::JobState;
 
 impl ReferenceJobs {
@@ -33,26 +33,45 @@ impl ReferenceJobs {
     pub(super) fn replace(&mut self, older: &JobName, newer: &JobName, at: Revision) {
         let old = self.jobs[older].clone();
         let new = self.jobs[newer].clone();
+        let backoff_until = match old.start {
+            _ if old.attempts == 0 => None,
+            Some(start) => Some(start.backoff_until).filter(|until| *until > 0),
+            None => old.until,
+        };
         // `None`, which means no delay, is less than every time.
+        let until = match new.start {
+            Some(_) => new.until.max(backoff_until),
+            None if old.attempts == 0 => new.until.min(old.until),
+            None => backoff_until,
+        };
         let is_shortened = old.attempts == 0 && new.until < old.until;
-        let until = if is_shortened { new.until } else { old.until };
         let has_passed = until.is_none_or(|until| until < self.now);
-        let becomes_ready = old.state == JobState::Delayed && is_shortened && has_passed;
+        let changes_state = match old.state {
+            JobState::Delayed => {
+                has_passed && (is_shortened || new.start.is_some() || until.is_none())
+            }
+            JobState::Ready => new.start.is_some(),
+            _ => false,
+        };
+        let backoff_until = backoff_until.unwrap_or_default();
+        let at_start =
+            if backoff_until > 0 { self.next_position(at) } else { new.positions.at_start };
 
         self.remove(older);
         *self.edit(newer) = ReferenceJob {
             value: new.value,
             metadata_bytes: new.metadata_bytes,
             priority: old.priority.min(new.priority),
-            positions: JobPositions { enqueue: new.positions.enqueue, ..old.positions },
+            positions: JobPositions { enqueue: new.positions.enqueue, at_start, ..old.positions },
             until,
+            start: new.start.map(|start| StartRecord { backoff_until, ..start }),
             ..old
         };
-        if !is_shortened {
+        if !is_shortened && new.start.is_none() {
             self.allow_early_run(newer);
         }
-        if becomes_ready {
-            self.wait(newer, None, at);
+        if changes_state {
+            self.wait(newer, until, at);
         }
     }
 

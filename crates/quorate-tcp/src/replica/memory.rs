@@ -16,6 +16,14 @@ const LIMIT_DIVISOR: u64 = 3;
 /// The least [`Config::memory_bytes`].
 const MIN_BUDGET_BYTES: u64 = 8 << 20;
 
+/// The limits of a group in version 2, each as a file and the text before the number. Above
+/// `memory.high`, the kernel throttles the process.
+const VERSION_2_LIMITS: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
+
+/// The same in version 1. Only `memory.stat` has the limits of groups that a container cannot see.
+const VERSION_1_LIMITS: [(&str, &str); 2] =
+    [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
+
 /// Version 1 of control groups shows a number above this one instead of "max".
 const NO_LIMIT: u64 = 1 << 60;
 
@@ -51,18 +59,21 @@ fn memory_limit(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let limit_of = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let (mount, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
+        let (mount, limits) = match controllers {
+            "" => ("sys/fs/cgroup", VERSION_2_LIMITS),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("sys/fs/cgroup/memory", VERSION_1_LIMITS)
             }
             _ => return None,
         };
         // A container can have its own group at the mount point, although its path is longer. The
         // missing directories are skipped then.
-        let read = |dir: &Path| fs::read_to_string(root.join(mount).join(dir).join(file)).ok();
-        let texts = Path::new(group.trim_start_matches('/')).ancestors().filter_map(read);
-        texts.filter_map(|text| text.trim().parse::<u64>().ok()).min()
+        let read = |dir: &Path, (file, label): (&str, &str)| {
+            let text = fs::read_to_string(root.join(mount).join(dir).join(file)).ok()?;
+            text.lines().find_map(|line| line.strip_prefix(label)?.parse::<u64>().ok())
+        };
+        let dirs = Path::new(group.trim_start_matches('/')).ancestors();
+        dirs.flat_map(|dir| limits.map(|limit| read(dir, limit))).flatten().min()
     };
     groups.lines().filter_map(limit_of).min().filter(|limit| *limit < NO_LIMIT)
 }
@@ -98,12 +109,21 @@ mod tests {
     #[test]
     fn a_node_takes_a_third_of_the_lowest_limit() {
         let version_1 = "memory/memory.limit_in_bytes";
-        let cases: [(&str, &[(&str, &str)], _); 6] = [
+        let stat = "cache 0\nhierarchical_memory_limit 62914560\nhierarchical_memsw_limit 4096\n";
+        let cases: [(&str, &[(&str, &str)], _); 10] = [
             ("0::/", &[("memory.max", "125829120\n")], Some(40)),
             ("0::/a/b", &[("a/b/memory.max", "max\n"), ("a/memory.max", "62914560\n")], Some(20)),
             ("0::/", &[("memory.max", "max\n")], None),
             ("5:cpu:/\n4:memory:/docker/1\n0::/", &[(version_1, "125829120\n")], Some(40)),
             ("4:memory:/", &[(version_1, "9223372036854771712\n")], None),
+            ("0::/", &[("memory.max", "125829120\n"), ("memory.high", "62914560\n")], Some(20)),
+            ("0::/", &[("memory.max", "125829120\n"), ("memory.high", "max\n")], Some(40)),
+            ("0::/a/b", &[("a/b/memory.max", "max\n"), ("a/memory.high", "62914560\n")], Some(20)),
+            (
+                "4:memory:/pod/1",
+                &[(version_1, "125829120\n"), ("memory/memory.stat", stat)],
+                Some(20),
+            ),
             ("0::/", &[("memory.max", "4096\n")], Some(8)),
         ];
         for (groups, files, mib) in cases {

@@ -119,7 +119,7 @@ guides! {
         "slow-consumers-raft-leader-loss-restarts" "start-end-and-compaction" "status-and-quota"
         "transactions" "typed-values" "watch";
     settings "reference/" "settings" "credential-files" "dev-mode" "memory"
-        "other-certificates" "stopping";
+        "other-certificates" "stopping" "values";
     store_rules "reference/" "store-rules" "history-for-slow-watchers" "limits-of-watchers"
         "why-a-watcher-ends";
     testing_your_service "guides/" "testing-your-service";

@@ -287,9 +287,6 @@ pub use base::status::{
 pub use base::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use bytes::Bytes;
 pub use config::Config;
-#[cfg(feature = "serde")]
-#[doc(hidden)]
-pub use config::file::deserialize_duration;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
 #[doc(hidden)]
@@ -316,6 +313,17 @@ pub use transport::{Inbox, Lane, Peer, Transport};
 /// ```
 pub mod alarm {
     pub use crate::base::alarm::{Alarm, AlarmKind, AlarmSource};
+}
+
+/// Reads and checks settings as people type them. This is for the companion crates, and can change.
+#[doc(hidden)]
+pub mod config_text {
+    #[cfg(feature = "serde")]
+    pub use crate::config::file::{
+        deserialize_duration, deserialize_flag, parse_duration, parse_flag, parse_number,
+        parse_size,
+    };
+    pub use crate::config::mistyped::{check_name, check_path};
 }
 
 /// The content of a [`Backup`], for programs that convert it from or to another format.

@@ -1,84 +1,191 @@
-//! Reads a [`Config`] from a file in any format that `serde` supports (feature `serde`).
+//! Reads the values of settings from text, and from any format of `serde` (feature `serde`).
 //!
-//! Each field is named after the [`Config`] method that sets it. Durations are whole numbers with a
-//! unit (`"100ms"`, `"5s"`, `"2m"`, `"1h"`). Sizes are numbers of bytes, with or without a unit
-//! (`65536`, `"64KiB"`, `"1MiB"`, `"1GiB"`). An unknown field is an error. This module does not
-//! check the values: [`Config::validate`] does.
+//! Files, variables and the options of the programs share these parsers, so a value has the same
+//! forms everywhere. Blanks and line ends around a value do not count. This module does not check
+//! the limits: [`Config::validate`] does.
 //!
-//! [`Config`]: super::Config
 //! [`Config::validate`]: super::Config::validate
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use serde::Deserialize;
-use serde::de::{Deserializer, Error as _};
+use serde::de::{self, Deserializer, Error as _, Visitor};
 
-const DURATION_UNITS: &[(&str, u64)] = &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
-const SIZE_UNITS: &[(&str, u64)] = &[("", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
+use super::mistyped::check_name;
+
+/// With more digits, a duration can reach the sum at which `humantime` panics.
+const MAX_DURATION_DIGITS: usize = 17;
+
+/// Parses a duration, such as `100ms`, `1.5s`, `1h30m` or `1d`.
+///
+/// # Errors
+///
+/// Fails without a unit, and for months and years, whose length varies. `M` can mean months.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let lower = text.trim().to_lowercase();
+    let mut units = text.split(|character: char| !character.is_alphabetic());
+    if units.any(|unit| unit == "M" || unit.starts_with(['y', 'Y'])) || lower.contains("month") {
+        return Err(format!(
+            "invalid duration {text:?}: months and years are not supported: use m for minutes, or \
+             d for days"
+        ));
+    }
+    // `humantime` overflows at 584 years of milliseconds, but the largest number means "never".
+    if let Some(Ok(millis)) = lower.strip_suffix("ms").map(parse_number) {
+        return Ok(Duration::from_millis(millis));
+    }
+    // `humantime` would read "1 30m" as 130 minutes.
+    let mut words = lower.split_whitespace().zip(lower.split_whitespace().skip(1));
+    let joins_numbers = words.any(|(word, next)| {
+        !word.ends_with(char::is_alphabetic) && !next.starts_with(char::is_alphabetic)
+    });
+    let is_safe = !joins_numbers && lower.matches(char::is_numeric).count() <= MAX_DURATION_DIGITS;
+    let duration = is_safe.then(|| humantime::parse_duration(&lower).ok()).flatten();
+    let examples = r#""100ms", "1.5s", "1h30m", "1d""#;
+    duration.ok_or_else(|| format!("invalid duration {text:?} (examples: {examples})"))
+}
+
+/// Parses a number of bytes, such as `65536`, `64MB` (powers of 1,000) or `1.5GiB` (of 1,024).
+///
+/// # Errors
+///
+/// Fails for an unknown unit, for a fraction without a unit, and above `u64::MAX`.
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    let spaced = text.trim().replace(char::is_whitespace, " ");
+    let bytes = if spaced.ends_with(char::is_alphabetic) {
+        // `ByteSize` saturates.
+        spaced.parse().ok().map(|ByteSize(bytes)| bytes).filter(|bytes| *bytes < u64::MAX)
+    } else {
+        spaced.parse().ok()
+    };
+    bytes.ok_or_else(|| format!(r#"invalid size {text:?} (examples: 65536, "64MB", "1GiB")"#))
+}
+
+/// Parses `true` or `false`, and their usual synonyms in any case.
+///
+/// # Errors
+///
+/// Fails for any other text.
+pub fn parse_flag(text: &str) -> Result<bool, String> {
+    match &*text.trim().to_lowercase() {
+        "1" | "t" | "true" | "y" | "yes" | "on" => Ok(true),
+        "0" | "f" | "false" | "n" | "no" | "off" => Ok(false),
+        _ => Err(format!("{text:?} is invalid: use true or false")),
+    }
+}
+
+/// Parses a number of an unsigned type.
+///
+/// # Errors
+///
+/// Fails unless the text is a whole number that fits the type.
+pub fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
+    let max = u64::MAX >> (u64::BITS as usize).saturating_sub(8 * size_of::<T>());
+    let invalid = |_| format!("{text:?} is invalid: use a whole number from 0 to {max}");
+    text.trim().parse().map_err(invalid)
+}
+
+/// Reads a field with [`parse_duration`].
+///
+/// # Errors
+///
+/// Fails if the value is not a duration.
+pub fn deserialize_duration<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
+    deserialize_with(input, parse_duration)
+}
+
+/// Reads a field with [`parse_flag`].
+///
+/// # Errors
+///
+/// Fails if the value is not a flag.
+pub fn deserialize_flag<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
+    deserialize_with(input, parse_flag)
+}
+
+/// Reads the cluster token. Trimming it would separate the member from those that have not.
+pub(super) fn deserialize_token<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Option<String>, D::Error> {
+    let Some(token) = Option::<String>::deserialize(input)? else { return Ok(None) };
+    check_name("the token", &token).map_err(D::Error::custom)?;
+    Ok(Some(token))
+}
+
+/// A zone or an address in a file. Both may change with each start, so trimming them is safe.
+pub(super) struct TrimmedText(pub(super) String);
+
+impl<'de> Deserialize<'de> for TrimmedText {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(input)?.trim().to_owned();
+        check_name("the value", &text).map_err(D::Error::custom)?;
+        Ok(Self(text))
+    }
+}
 
 /// The value of a setting in a file. `IS_SIZE` is true if the setting is a number of bytes.
-///
-/// A size can have a unit, and a duration must have a unit.
 pub(super) struct FileValue<T, const IS_SIZE: bool>(pub(super) T);
 
-macro_rules! impl_plain_values {
-    ($($value:ty),+) => {$(
+macro_rules! impl_file_values {
+    ($($value:ty: $parse:expr),+) => {$(
         impl<'de> Deserialize<'de> for FileValue<$value, false> {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                <$value>::deserialize(deserializer).map(Self)
+            fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+                deserialize_with(input, $parse).map(Self)
             }
         }
     )+};
 }
 
-impl_plain_values!(u8, u64, usize, bool);
-
-impl<'de> Deserialize<'de> for FileValue<Duration, false> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        let Some(millis) = parse_with_unit(&text, DURATION_UNITS) else {
-            let text = format!("invalid duration {text:?} (examples: \"100ms\", \"5s\", \"1h\")");
-            return Err(D::Error::custom(text));
-        };
-        Ok(Self(Duration::from_millis(millis)))
-    }
-}
-
-/// Reads a duration in the form of the settings. This is for `quorate-tcp`, and can change.
-///
-/// # Errors
-///
-/// Fails if the input is not a valid duration.
-pub fn deserialize_duration<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
-    FileValue::<Duration, false>::deserialize(input).map(|FileValue(duration)| duration)
-}
+impl_file_values!(u8: parse_number, u64: parse_number, usize: parse_number);
+impl_file_values!(bool: parse_flag, Duration: parse_duration);
 
 impl<'de, T: TryFrom<u64>> Deserialize<'de> for FileValue<T, true> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(untagged, expecting = "expected a number of bytes, or a text such as \"64KiB\"")]
-        enum SizeFormat {
-            Bytes(u64),
-            Text(String),
-        }
-        let (bytes, text) = match SizeFormat::deserialize(deserializer)? {
-            SizeFormat::Bytes(bytes) => (Some(bytes), bytes.to_string()),
-            SizeFormat::Text(text) => (parse_with_unit(&text, SIZE_UNITS), text),
-        };
-        let size = bytes.and_then(|bytes| T::try_from(bytes).ok());
-        size.map(Self).ok_or_else(|| {
-            let examples = "65536, \"64KiB\", \"1MiB\", \"1GiB\"";
-            D::Error::custom(format!("invalid size {text:?} (examples: {examples})"))
-        })
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let bytes = deserialize_with(input, parse_size)?;
+        let too_large = |_| D::Error::custom(format!("{bytes} bytes exceed the address space"));
+        T::try_from(bytes).map(Self).map_err(too_large)
     }
 }
 
-/// Parses a whole number with one of the units. Returns `None` if it is invalid or too large.
-fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (digits, unit) = text.split_at_checked(digit_count)?;
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim_start())?;
-    digits.parse::<u64>().ok()?.checked_mul(*factor)
+fn deserialize_with<'de, D: Deserializer<'de>, T>(
+    input: D,
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<T, D::Error> {
+    input.deserialize_any(ScalarVisitor(parse))
+}
+
+/// Passes a value to a parser as text, whether the format has read a text, a number or a flag.
+struct ScalarVisitor<T>(fn(&str) -> Result<T, String>);
+
+impl<T> Visitor<'_> for ScalarVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a single value")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
+        self.0(text).map_err(E::custom)
+    }
+
+    fn visit_bool<E: de::Error>(self, flag: bool) -> Result<T, E> {
+        self.visit_str(&flag.to_string())
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_f64<E: de::Error>(self, number: f64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 #[cfg(feature = "serde")]
 pub(crate) mod file;
 mod memory;
+pub(crate) mod mistyped;
 mod settings;
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::VfsSetting;
 #[cfg(feature = "serde")]
-use super::file::FileValue;
+use super::file::{FileValue, TrimmedText, deserialize_token};
 use super::memory::MIN_MEMORY_BYTES;
 #[cfg(feature = "serde")]
 use super::validation::is_size;
@@ -53,8 +53,8 @@ macro_rules! define_config {
         /// ```
         ///
         /// With the feature `serde`, a `Config` can be read from a file. The fields have the names
-        /// of the methods below. Durations are written as `"100ms"`, `"5s"`, `"2m"` or `"1h"`, and
-        /// sizes as a number of bytes or as `"64KiB"`, `"1MiB"` or `"1GiB"`. `seeds` is a list.
+        /// of the methods below. Durations and sizes have [units](crate::guides::settings#values),
+        /// as in `"1.5s"`, `"1h30m"` or `"64MiB"`. `seeds` is a list.
         #[derive(Clone, Debug)]
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(from = "ConfigFile"))]
         #[doc(alias("settings", "options"))]
@@ -83,7 +83,8 @@ macro_rules! define_config {
             ///   disk or has moved, so no other replica of the cluster may have it.
             /// - `data_dir` is created with mode 0700 if it is missing. Only one node at a time can
             ///   open it. A relative path is resolved from the working directory when the node
-            ///   opens.
+            ///   opens. A [mistyped](crate::guides::settings#values) path, such as `~/data`, is
+            ///   refused.
             #[must_use]
             pub fn new(name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
                 Self {
@@ -131,10 +132,11 @@ macro_rules! define_config {
             data_dir: PathBuf,
             wal_dir: Option<PathBuf>,
             #[serde(default)]
-            seeds: Vec<String>,
+            seeds: Vec<TrimmedText>,
+            #[serde(default, deserialize_with = "deserialize_token")]
             cluster_token: Option<String>,
-            address: Option<String>,
-            zone: Option<String>,
+            address: Option<TrimmedText>,
+            zone: Option<TrimmedText>,
             $($name: Option<FileValue<$parameter, { is_size(stringify!($name)) }>>,)*
         }
 
@@ -143,9 +145,9 @@ macro_rules! define_config {
             fn from(file: ConfigFile) -> Self {
                 let mut config = Self {
                     wal_dir: file.wal_dir,
-                    seeds: file.seeds,
-                    address: file.address,
-                    zone: file.zone,
+                    seeds: file.seeds.into_iter().map(|seed| seed.0).collect(),
+                    address: file.address.map(|address| address.0),
+                    zone: file.zone.map(|zone| zone.0),
                     ..Self::new(file.name, file.data_dir)
                 };
                 if let Some(token) = file.cluster_token {

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::path::{Component, Path, PathBuf};
 
 use super::Config;
+use super::mistyped::check_path;
 use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::error::{Error, Result};
 
@@ -75,10 +76,12 @@ impl Config {
         if self.data_dir.as_os_str().is_empty() {
             return Err(Error::config("data_dir is empty: it must name a directory"));
         }
+        check_path("data_dir", &self.data_dir)?;
         let Some(wal_dir) = &self.wal_dir else { return Ok(()) };
         if wal_dir.as_os_str().is_empty() {
             return Err(Error::config("wal_dir is empty: it must name a directory"));
         }
+        check_path("wal_dir", wal_dir)?;
 
         let dir = normalize(wal_dir);
         let data_dir = normalize(&self.data_dir);

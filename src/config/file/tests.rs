@@ -78,26 +78,96 @@ fn missing_fields_have_their_defaults() {
     assert_eq!(format!("{config:?}"), format!("{:?}", Config::new("a", "d")));
 }
 
+/// CFG-67
+#[test]
+fn a_typed_form_has_the_value_of_its_clean_form() {
+    use serde_json::json;
+
+    let base = Config::new("a", "d");
+    let time = |millis| base.clone().retain_time(Duration::from_millis(millis));
+    let size = |bytes| base.clone().quota_bytes(bytes);
+    for (setting, forms, clean) in [
+        ("retain_time", json!(["24h", "1d", "1 day", "1D", " 1d\r\n"]), time(86_400_000)),
+        ("retain_time", json!(["1500ms", "1.5s", "1s 500ms", "1500 MS"]), time(1_500)),
+        ("retain_time", json!(["90m", "90 m", "1h30m", "1.5h", "90 Min"]), time(5_400_000)),
+        ("retain_time", json!(["0s", "0", 0]), time(0)),
+        ("retain_time", json!(["18446744073709551615ms"]), time(u64::MAX)),
+        ("retain_time", json!(["18446744073709551s"]), time(u64::MAX - 615)),
+        ("quota_bytes", json!([64_000_000, 64e6, "64MB", "64 mb", "64M\r"]), size(64_000_000)),
+        ("quota_bytes", json!(["64MiB", "64\u{a0}MiB", "64Mi", "0.0625GiB"]), size(64 << 20)),
+        ("quota_bytes", json!([u64::MAX, "18446744073709551615\r"]), size(u64::MAX)),
+        ("retain_all", json!([true, "True", "TRUE\r", "yes", 1]), base.clone().retain_all(true)),
+        ("autopilot", json!([false, "False", " off", "no", "0"]), base.clone().autopilot(false)),
+        ("voters", json!([5, "5", " 5\r"]), base.clone().voters(5)),
+        ("zone", json!(["eu 1", " eu 1\n"]), base.clone().zone("eu 1")),
+        ("address", json!(["x:1", "x:1\r"]), base.clone().address("x:1")),
+        ("seeds", json!([["x:1"], [" x:1\r"]]), base.clone().seeds(["x:1"])),
+    ] {
+        for form in forms.as_array().unwrap() {
+            let found = parse_with_field(&format!("{setting:?}: {form}"));
+            assert_eq!(format!("{:?}", found.unwrap()), format!("{clean:?}"), "{form}");
+        }
+    }
+}
+
+/// CFG-68
+#[test]
+fn a_mistyped_directory_is_refused_with_its_cause() {
+    for (path, cause) in [
+        ("/volume\r", r"'\r'"),
+        ("/volume\r/data", r"'\r'"),
+        ("\r", r"'\r'"),
+        ("/volume ", "' '"),
+        ("/volume /data", "' '"),
+        (" /volume", "' '"),
+        ("\u{feff}/volume", r"'\u{feff}'"),
+        ("/volume\u{200b}", r"'\u{200b}'"),
+        ("~/volume", "only a shell expands"),
+        ("$HOME/volume", "only a shell expands"),
+        ("%APPDATA%\\volume", "only a shell expands"),
+        ("\"/volume\"", "quote"),
+        ("/volume # the disk", "comment"),
+    ] {
+        for config in [Config::new("a", path), Config::new("a", "d").wal_dir(path)] {
+            let error = config.validate().unwrap_err().to_string();
+            let parts = [&format!("_dir is {path:?}"), cause, "move"];
+            assert!(parts.iter().all(|part| error.contains(part)), "{error}");
+        }
+    }
+    for path in ["./~/volume", "/my volume/#1", "/Bob's/$x", "/cafe\u{301}", r"C:\PROGRA~1"] {
+        Config::new("a", path).validate().unwrap();
+    }
+}
+
 #[test]
 fn invalid_fields_and_values_are_rejected() {
     for (field, expected) in [
         (r#""heartbeat": "1s""#, "unknown field `heartbeat`"),
-        (r#""heartbeat_interval": "1d""#, r#"invalid duration "1d""#),
         (r#""retain_time": "-1h""#, r#"invalid duration "-1h""#),
-        (r#""retain_time": 1"#, "invalid type: integer `1`"),
-        (r#""retain_revisions": "1h""#, "invalid type: string"),
-        (r#""retain_revisions": -1"#, "invalid value: integer `-1`"),
-        (r#""heartbeat_interval": "1.5s""#, r#"invalid duration "1.5s""#),
+        (r#""retain_time": "30M""#, "months and years"),
+        (r#""retain_time": "1 Month""#, "months and years"),
+        (r#""retain_time": "1d1y""#, "months and years"),
+        (r#""retain_time": "1 30m""#, r#"invalid duration "1 30m""#),
+        (r#""retain_time": "1h30""#, r#"invalid duration "1h30""#),
+        (r#""retain_time": "1,5h""#, r#"invalid duration "1,5h""#),
+        (r#""retain_time": "\"1h\"""#, r#"invalid duration "\"1h\"""#),
+        (r#""retain_time": "18446744073709551615s 1000ms""#, "invalid duration"),
+        (r#""retain_time": "30500568904943w7h15.5s0.5s""#, "invalid duration"),
+        (r#""retain_revisions": "1h""#, r#""1h" is invalid: use a whole number"#),
+        (r#""retain_revisions": -1"#, r#""-1" is invalid: use a whole number"#),
         (r#""heartbeat_interval": "99999999999999999999s""#, "invalid duration"),
-        (r#""heartbeat_interval": 100"#, "invalid type: integer `100`"),
-        (r#""segment_bytes": "64MB""#, r#"invalid size "64MB""#),
+        (r#""heartbeat_interval": 100"#, r#"invalid duration "100""#),
         (r#""segment_bytes": "ü""#, r#"invalid size "ü""#),
         (r#""segment_bytes": "18446744073709551615KiB""#, "invalid size"),
-        (r#""segment_bytes": -1"#, "expected a number of bytes"),
+        (r#""segment_bytes": "18446744073709551616""#, "invalid size"),
+        (r#""segment_bytes": "65.536""#, r#"invalid size "65.536""#),
+        (r#""segment_bytes": "1,5MB""#, r#"invalid size "1,5MB""#),
+        (r#""segment_bytes": -1"#, r#"invalid size "-1""#),
         (r#""seeds": "x:1""#, "expected a sequence"),
-        (r#""voters": "3""#, "invalid type: string"),
-        (r#""autopilot": "off""#, "expected a boolean"),
-        (r#""remove_after": 300"#, "invalid type: integer `300`"),
+        (r#""voters": 2.5"#, "use a whole number"),
+        (r#""autopilot": "maybe""#, "use true or false"),
+        (r#""cluster_token": "t\n""#, r"'\n'"),
+        (r#""zone": "'a'""#, "quote"),
     ] {
         let error = parse_with_field(field).unwrap_err();
         assert!(error.contains(expected), "{field}: {error}");

@@ -14,6 +14,7 @@ use crate::cluster::replication::{
     MemberIdentity, ReplicationSettings, RetentionPolicy, StoredLog,
 };
 use crate::config::Config;
+use crate::config::mistyped::check_name;
 use crate::error::Result;
 use crate::requests::Limits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
@@ -66,6 +67,10 @@ pub fn open(
 ) -> Result<OpenedMember> {
     let machine_limits = MachineLimits { formats: config.formats, ..machine_limits };
     let dirs = lock(config)?;
+    // A member that exists can open only under its name, even if that is mistyped.
+    if matches!(dirs.identity(), Ok(None)) {
+        check_name("name", &config.name)?;
+    }
     let settings = replica_settings(config, machine_limits);
 
     let address = config.address.as_ref().unwrap_or(&config.name);

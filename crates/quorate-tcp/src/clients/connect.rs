@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate::admin::Admin;
 use quorate::client::{Connector, Link};
+use quorate::config_text::{check_name, check_path};
 use quorate::{Call, Error, ErrorKind, Store};
 use tokio::runtime::{self, Handle};
 
@@ -254,9 +255,13 @@ impl TcpConnector {
             Ok(endpoints)
         })?;
         let remedy = "the file of this client, which `quorate credentials NAME` creates";
-        let tls = read_variable("QUORATE_CREDENTIALS", remedy, client_credentials)?;
+        let tls = read_variable("QUORATE_CREDENTIALS", remedy, |path| {
+            check_path("the path", path.as_ref()).map_err(io::Error::other)?;
+            client_credentials(path)
+        })?;
         let token = std::env::var_os("QUORATE_CLUSTER_TOKEN").filter(|token| !token.is_empty());
         let token = token.map_or(ANY_TOKEN.into(), |token| token.to_string_lossy().into_owned());
+        check_name("QUORATE_CLUSTER_TOKEN", &token)?;
         Ok(Self { token, ..Self::new([endpoints], Some(tls))? })
     }
 

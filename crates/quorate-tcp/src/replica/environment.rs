@@ -1,7 +1,7 @@
 //! Reads the settings from the variables of the environment.
 //!
 //! This is a format for `serde`, so the variables have the names and the units of a file, and a new
-//! setting of `Config` needs no code here. The type of a field decides how its text is read: a name
+//! setting of `Config` needs no code here. Every value is a text, which its field parses: a name
 //! such as `1` stays a text.
 
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::slice;
 
 use quorate::ErrorKind;
+use quorate::config_text::parse_flag;
 use serde::de::value::{Error, SeqDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
@@ -66,7 +67,7 @@ impl UnreadVariables {
     /// Returns the folder of the dev mode if that is on, and adds the defaults of the mode.
     fn take_dev_folder(&mut self) -> quorate::Result<Option<DevFolder>> {
         let Some(value) = self.0.remove(&variable_of("dev")) else { return Ok(None) };
-        let is_dev = bool::deserialize(VariableText(&value.to_string_lossy()));
+        let is_dev = parse_flag(&value.to_string_lossy());
         if !is_dev.map_err(|error| invalid("dev", error))? {
             return Ok(None);
         }
@@ -143,22 +144,12 @@ impl<'de> MapAccess<'de> for VariableFields<'_> {
         let value = self.unread.0.remove(&variable_of(self.current)).expect("the variable is set");
         let text = value.to_str().ok_or_else(|| Error::custom("the text is invalid: use UTF-8"));
         let parsed = text.and_then(|text| seed.deserialize(VariableText(text)));
-        parsed.map_err(|error| {
-            // Unlike the other errors, that of a socket address does not name the expected form.
-            let remedy = if self.current.starts_with("listen_") { ": use IP:PORT" } else { "" };
-            Error::custom(invalid(self.current, format!("{error}{remedy}")))
-        })
+        parsed.map_err(|error| Error::custom(invalid(self.current, error)))
     }
 }
 
 /// The value of one variable.
 struct VariableText<'a>(&'a str);
-
-impl VariableText<'_> {
-    fn malformed(&self, expected: &str) -> Error {
-        Error::custom(format!("{:?} is invalid: use {expected}", self.0))
-    }
-}
 
 impl<'de> Deserializer<'de> for VariableText<'_> {
     type Error = Error;
@@ -171,25 +162,13 @@ impl<'de> Deserializer<'de> for VariableText<'_> {
         visitor.visit_some(self)
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_bool(self.0.parse().map_err(|_| self.malformed("true or false"))?)
-    }
-
-    fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_u8(self.0.parse().map_err(|_| self.malformed("a number from 0 to 255"))?)
-    }
-
-    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_u64(self.0.parse().map_err(|_| self.malformed("a whole number"))?)
-    }
-
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let items = self.0.split(',').map(str::trim).filter(|item| !item.is_empty());
         visitor.visit_seq(SeqDeserializer::new(items))
     }
 
     forward_to_deserialize_any! {
-        i8 i16 i32 i64 u16 u32 f32 f64 char str string bytes byte_buf unit unit_struct
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct
         newtype_struct tuple tuple_struct map struct enum identifier ignored_any
     }
 }

@@ -7,8 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate::config_text::{check_path, deserialize_duration, deserialize_flag};
 use quorate::{Access, Config, Error, ErrorKind, Result};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use super::dev;
 use super::environment::{read_settings, variable_of};
@@ -55,19 +56,23 @@ pub struct ReplicaSettings {
     /// The [authorities of the clients](Tls::for_clients).
     pub tls_clients_ca: Option<PathBuf>,
     /// The local address for the other members (`QUORATE_LISTEN_MEMBERS`).
+    #[serde(default, deserialize_with = "deserialize_address")]
     pub listen_members: Option<SocketAddr>,
     /// The local address for clients, and for the CLI `quorate`.
+    #[serde(default, deserialize_with = "deserialize_address")]
     pub listen_clients: Option<SocketAddr>,
     /// The local address of `/live` and `/ready`.
+    #[serde(default, deserialize_with = "deserialize_address")]
     pub listen_probes: Option<SocketAddr>,
     /// The local address of the dashboard, which has no login.
+    #[serde(default, deserialize_with = "deserialize_address")]
     pub listen_dashboard: Option<SocketAddr>,
     /// Whether to serve `/metrics` for Prometheus on the port of the probes, which has no login.
     ///
     /// This needs the feature `prometheus`. The replica installs the global recorder of the crate
     /// `metrics`, so the application must not have one. The route also has the application's own
     /// [metrics](quorate::guides::metrics#serving-the-metrics). The default is false.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "deserialize_flag")]
     pub metrics: bool,
     /// How long the servers continue after `/ready` has begun to fail (`QUORATE_STOP_DELAY=5s`).
     ///
@@ -76,7 +81,7 @@ pub struct ReplicaSettings {
     /// after it. The default is zero, and a halt ends the delay.
     ///
     /// [`Replica::stopping`]: crate::Replica::stopping
-    #[serde(default, deserialize_with = "quorate::deserialize_duration")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     #[doc(alias("shutdown_delay", "drain", "lame_duck", "preStop"))]
     pub stop_delay: Duration,
     /// Whether SIGTERM and Ctrl-C stop the replica (`QUORATE_HANDLE_SIGNALS`). The default is true.
@@ -103,7 +108,7 @@ pub struct ReplicaSettings {
     ///
     /// [`Replica::stop`]: crate::Replica::stop
     /// [`Replica::run`]: crate::Replica::run
-    #[serde(default = "handles_signals_by_default")]
+    #[serde(default = "handles_signals_by_default", deserialize_with = "deserialize_flag")]
     #[doc(alias("SIGTERM", "SIGINT", "ctrl_c", "disable_signals"))]
     pub handle_signals: bool,
     #[serde(skip, default = "only_operator")]
@@ -158,6 +163,7 @@ impl ReplicaSettings {
 
     /// Reads each field, and each setting of [`Config`], from a variable such as `QUORATE_SEEDS`.
     ///
+    /// The values have the [same forms](quorate::guides::settings#values) as in a file.
     /// A list has commas, and an empty variable counts as missing. Any other variable that begins
     /// with `QUORATE_` is an error, except for those that Kubernetes adds for a service. With
     /// `QUORATE_DEV=true`, the defaults are those of [`dev`](Self::dev), and `QUORATE_DATA_DIR` is
@@ -180,7 +186,7 @@ impl ReplicaSettings {
         self
     }
 
-    /// Checks the address and the seeds, and returns where the replica listens.
+    /// Checks the settings of the node, and returns where the replica listens.
     pub(super) fn ports(&self) -> Result<ReplicaPorts> {
         let address = if self.dev.is_some() {
             dev::check(self)?;
@@ -191,6 +197,8 @@ impl ReplicaSettings {
             self.node.get_address().unwrap_or_default()
         };
         let own = check_addresses("address", parts(address))?;
+        // The dev mode creates its folder before the node opens.
+        self.node.validate()?;
 
         let ip = match own.host() {
             "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
@@ -255,6 +263,11 @@ impl ReplicaSettings {
     /// Returns the certificates of the port for members, and those of the port for clients.
     pub(super) fn load_certificates(&self) -> Result<(Tls, ClientPortTls)> {
         let files = self.tls_files();
+        for (setting, file) in files.into_iter().chain([("credentials", &self.credentials)]) {
+            if let Some(file) = file {
+                check_path(&describe(setting), file)?;
+            }
+        }
         match (&self.credentials, files.iter().find(|(_, file)| file.is_some())) {
             (None, None) => Err(missing("credentials")),
             (Some(_), Some((other, _))) => {
@@ -278,6 +291,14 @@ impl ReplicaSettings {
             }
         }
     }
+}
+
+fn deserialize_address<'de, D: Deserializer<'de>>(
+    input: D,
+) -> std::result::Result<Option<SocketAddr>, D::Error> {
+    let Some(text) = Option::<String>::deserialize(input)? else { return Ok(None) };
+    let invalid = |_| serde::de::Error::custom(format!("{text:?} is invalid: use IP:PORT"));
+    text.trim().parse().map(Some).map_err(invalid)
 }
 
 fn handles_signals_by_default() -> bool {

@@ -48,6 +48,65 @@ fn variables_set_every_type_of_setting() {
     assert_eq!(format!("{:?}", found.unwrap()), format!("{expected:?}"));
 }
 
+/// CFG-67
+#[test]
+fn a_typed_variable_has_the_value_of_its_clean_form() {
+    for (typed, clean) in [
+        ("RETAIN_TIME=1d", "RETAIN_TIME=24h"),
+        ("ELECTION_TIMEOUT=1.5s", "ELECTION_TIMEOUT=1500ms"),
+        ("STOP_DELAY=1h30m\r", "STOP_DELAY=90m"),
+        ("MEMORY_BYTES=64MB", "MEMORY_BYTES=64000000"),
+        ("MEMORY_BYTES=64Mi", "MEMORY_BYTES=64MiB"),
+        ("METRICS=True", "METRICS=true"),
+        ("HANDLE_SIGNALS=0", "HANDLE_SIGNALS=false"),
+        ("MAY_VOTE=FALSE\r", "MAY_VOTE=false"),
+        ("DEV=True\r", "DEV=true"),
+        ("VOTERS= 5\r", "VOTERS=5"),
+        ("ZONE=eu-1\n", "ZONE=eu-1"),
+        ("ADDRESS=b:1\r;SEEDS=b:1\r", "ADDRESS=b:1;SEEDS=b:1"),
+        ("LISTEN_PROBES=127.0.0.1:1\r", "LISTEN_PROBES=127.0.0.1:1"),
+    ] {
+        assert_eq!(format!("{:?}", read(typed)), format!("{:?}", read(clean)));
+        read(clean).unwrap();
+    }
+    let file = r#"{"node": {"name": "a", "data_dir": "d"}, "metrics": "True", "stop_delay": "1.5s",
+        "listen_probes": " 127.0.0.1:1", "listen_clients": null}"#;
+    let found: ReplicaSettings = serde_json::from_str(file).unwrap();
+    assert!(found.metrics && found.listen_probes.is_some() && found.listen_clients.is_none());
+    assert_eq!(found.stop_delay, Duration::from_millis(1_500));
+}
+
+/// CFG-68: The directory with the carriage return has data, and the volume is empty.
+#[cfg(unix)]
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test moves a directory, as an operator does")]
+async fn a_mistyped_directory_is_neither_used_nor_replaced() {
+    let root = tempfile::tempdir().unwrap();
+    let volume = root.path().join("volume");
+    let mistyped = root.path().join("volume\r");
+    assert_fails(&dev_variables(&mistyped), "data_dir", r"'\r'").await;
+    assert!(!mistyped.exists() && !volume.exists());
+
+    let replica = Replica::open(read(&dev_variables(&volume)).unwrap()).await.unwrap();
+    replica.store().put("k", "kept").await.unwrap();
+    replica.node().close(TIMEOUT).await.unwrap();
+    std::fs::rename(&volume, &mistyped).unwrap();
+    assert_fails(&dev_variables(&mistyped), "data_dir", "move").await;
+    assert!(!volume.exists());
+
+    std::fs::rename(&mistyped, &volume).unwrap();
+    let replica = Replica::open(read(&dev_variables(&volume)).unwrap()).await.unwrap();
+    assert_eq!(replica.store().get("k").await.unwrap().kv.unwrap().value(), b"kept");
+}
+
+/// CFG-68
+#[tokio::test]
+async fn a_new_member_refuses_a_mistyped_name() {
+    let members = TestAuthority::new();
+    let variables = format!("{};NAME=a\r", working_variables(&members));
+    assert_fails(&variables, r#"name is "a\r""#, r"'\r'").await;
+}
+
 #[test]
 fn the_ports_follow_the_address_and_the_dashboard_stays_private() {
     let ports = |changes| {
@@ -82,11 +141,15 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("SEEDS=[::1]:1|[::2]:1", "HOST:PORT,.."),
         ("ADDRESS=$(POD_IP):7000", "HOST:PORT"),
         ("VOTERS=three", "use a whole number"),
-        ("VOTER_PRIORITY=256", "use a number from 0 to 255"),
-        ("MAY_VOTE=no", "use true or false"),
+        ("VOTER_PRIORITY=256", "use a whole number from 0 to 255"),
+        ("MAY_VOTE=never", "use true or false"),
         ("ELECTION_TIMEOUT=500", "\"100ms\""),
-        ("QUOTA_BYTES=1GB", "\"1GiB\""),
-        ("LISTEN_DASHBOARD=8080", "use IP:PORT"),
+        ("QUOTA_BYTES=1 gig", "\"1GiB\""),
+        ("RETAIN_TIME=30M", "months and years"),
+        ("CLUSTER_TOKEN=prod\n", r"'\n'"),
+        ("CREDENTIALS=members.pem\r", r"'\r'"),
+        ("TLS_KEY=~/key;TLS_CA=a;TLS_CERT=b;TLS_CLIENTS_CA=c", "only a shell expands"),
+        ("LISTEN_DASHBOARD=8080", "\"8080\" is invalid: use IP:PORT"),
         ("LISTEN_DASHBOARD=;ADDRESS=a:65533", "above 65535: set it"),
         ("CREDENTIALS=absent.pem", "check the path, or run `quorate credentials`"),
         ("CREDENTIALS=Cargo.toml", "use members.pem"),
@@ -401,7 +464,7 @@ async fn the_dev_mode_refuses_the_settings_of_a_cluster() {
         ("LISTEN_CLIENTS=0.0.0.0:0", "loopback"),
         ("LISTEN_DASHBOARD=0.0.0.0:0", "loopback"),
         ("WAL_DIR=wal", "in its folder"),
-        ("DEV=1", "use true or false"),
+        ("DEV=2", "use true or false"),
     ] {
         let (name, _) = change.split_once('=').unwrap();
         assert_fails(&format!("{variables};{change}"), &format!("QUORATE_{name}"), remedy).await;

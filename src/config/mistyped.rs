@@ -1,0 +1,61 @@
+//! Finds what a file of variables has left in a name or a path: a line end, a quote or a `~`.
+//!
+//! Such a setting is refused, and never corrected. A node may have stored data under the mistyped
+//! text, and the corrected text would lead to an empty directory or to another cluster.
+
+use std::path::Path;
+
+use crate::error::{Error, Result};
+
+/// Checks the text of a setting that is a name.
+///
+/// # Errors
+///
+/// Fails if the name begins with a quote, or has an invisible character at either end.
+pub fn check_name(setting: &str, name: &str) -> Result<()> {
+    let Some(problem) = name_problem(name) else { return Ok(()) };
+    Err(Error::config(format!("{setting} is {name:?}: {problem}: remove it")))
+}
+
+/// Checks the text of a setting that is a path. `./` in front makes any first character valid.
+///
+/// # Errors
+///
+/// Fails if the path contains a control character or a comment, if one of its parts has an
+/// invisible character at either end, or if it begins with a quote, `~` or a variable.
+pub fn check_path(setting: &str, path: &Path) -> Result<()> {
+    let text = path.to_string_lossy();
+    let mut parts = text.split(std::path::is_separator);
+    let problem = if let Some(character) = text.chars().find(|character| character.is_control()) {
+        format!("it contains the character {character:?}")
+    } else if let Some(first) = text.chars().next().filter(|first| "~$%".contains(*first)) {
+        format!("it begins with {first}, which only a shell expands")
+    } else if text.contains(" # ") {
+        "it contains a comment".to_owned()
+    } else if let Some(problem) = name_problem(&text).or_else(|| parts.find_map(invisible_end)) {
+        problem
+    } else {
+        return Ok(());
+    };
+    Err(Error::config(format!(
+        "{setting} is {text:?}: {problem}: correct the path, and first move any files that exist \
+         under the mistyped one"
+    )))
+}
+
+fn name_problem(name: &str) -> Option<String> {
+    let quote = || name.starts_with(['"', '\'']).then(|| "it begins with a quote".to_owned());
+    invisible_end(name).or_else(quote)
+}
+
+fn invisible_end(text: &str) -> Option<String> {
+    // The ranges are the marks without a width, which editors and web pages add.
+    let is_invisible = |character: &char| {
+        character.is_whitespace()
+            || character.is_control()
+            || matches!(character, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
+    };
+    let ends = [text.chars().next(), text.chars().next_back()];
+    let character = ends.into_iter().flatten().find(is_invisible)?;
+    Some(format!("it has the stray character {character:?}"))
+}

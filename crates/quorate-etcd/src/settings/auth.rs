@@ -49,9 +49,12 @@ fn jwt_keys<'a>(parts: impl Iterator<Item = &'a str>) -> Result<JwtKeys> {
         options.get(name).copied().map(read).transpose()
     };
     let ttl = match options.get("ttl") {
-        Some(text) => parse_duration(text)
-            .filter(|ttl| ttl.as_secs() > 0)
-            .with_context(|| format!("ttl is {text:?}: it must be a duration of at least 1s"))?,
+        Some(text) => {
+            let invalid = || format!("ttl is {text:?}: it must be a duration of at least 1s");
+            let ttl = parse_duration(text).with_context(invalid)?;
+            ensure!(ttl.as_secs() > 0, invalid());
+            ttl
+        }
         None => DEFAULT_TTL,
     };
     let method = options.get("sign-method").copied().unwrap_or_default();

@@ -59,6 +59,11 @@ pub(super) const DURATIONS: [&str; 5] = [
     "watch-progress-notify-interval",
 ];
 
+/// The settings that name or locate stored data. They keep their blanks and line ends, because a
+/// trimmed value would lead to other data. A member refuses them later, where that is safe.
+pub(super) const STORED: [&str; 5] =
+    ["name", "data-dir", "wal-dir", "initial-cluster-token", "enable-v2v3"];
+
 const DISCOVERY: &str = "this program has no discovery: list the members in initial-cluster";
 
 /// The settings of a member.

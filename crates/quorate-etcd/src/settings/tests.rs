@@ -208,6 +208,56 @@ fn numbers_and_durations_have_the_forms_of_go() {
     assert_config(flags, &["retain_revisions: Some(1000000000)"]);
 }
 
+/// Source: Go's `time.ParseDuration` has no unit above the hour.
+#[test]
+fn typed_months_and_years_are_refused() {
+    for text in ["30M", "1month", "1y"] {
+        for name in table::DURATIONS.into_iter().chain(["auto-compaction-retention"]) {
+            assert_fails(settings(&format!("--{name}={text}")), "months and years");
+        }
+        let flags = format!("--auto-compaction-mode revision --auto-compaction-retention {text}");
+        assert_fails(settings(&flags), "months and years");
+        assert_fails(settings(&format!("--auth-token jwt,ttl={text}")), "months and years");
+    }
+}
+
+#[test]
+fn typed_variables_have_the_values_of_their_clean_forms() {
+    let settings_with = |name, value| {
+        let values = read("--cert-file a.pem", &[(name, value), ("ETCD_KEY_FILE", "a.key")]);
+        format!("{:?}", ServerSettings::new(&values.unwrap()).unwrap())
+    };
+    for (name, typed, clean) in [
+        ("ETCD_AUTO_COMPACTION_RETENTION", "1d", "24h"),
+        ("ETCD_AUTO_COMPACTION_RETENTION", "2\r", "2h"),
+        ("ETCD_QUOTA_BACKEND_BYTES", "64MB", "64000000"),
+        ("ETCD_VALUE_MEMORY_BYTES", "1 MiB\r", "1048576"),
+        ("ETCD_SNAPSHOT_COUNT", " 7\r", "7"),
+        ("ETCD_ENABLE_V2", "True\r", "true"),
+        ("ETCD_METRICS", "extensive\r", "extensive"),
+        ("ETCD_TRUSTED_CA_FILE", "ca.pem\r", "ca.pem"),
+        ("ETCD_TRUSTED_CA_FILE", "\r", ""),
+    ] {
+        assert_eq!(settings_with(name, typed), settings_with(name, clean));
+    }
+}
+
+#[test]
+fn typed_text_that_locates_data_is_never_corrected() {
+    let with = |name, value| ServerSettings::new(&read("--enable-v2", &[(name, value)])?);
+    for name in ["ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_NAME"] {
+        assert_fails(with(name, "volume\r"), r"'\r'");
+        assert_fails(with(name, "~/volume"), "only a shell expands");
+    }
+    assert_fails(with("ETCD_DATA_DIR", "volume "), "' '");
+    // A member with data keeps the token and the prefix with which it has run.
+    for name in ["ETCD_INITIAL_CLUSTER_TOKEN", "ETCD_ENABLE_V2V3"] {
+        let settings = with(name, "x\r").unwrap();
+        assert!(format!("{settings:?}").contains(r#""x\r""#));
+        assert_fails(settings.config_without_data(), r"'\r'");
+    }
+}
+
 #[test]
 fn a_limit_above_that_of_a_node_is_lowered() {
     let flags = "--max-request-bytes 104857600 --max-txn-ops 32768 --max-snapshots 101";
@@ -327,7 +377,7 @@ fn history_and_quota_follow_etcd() {
     assert_fails(settings("--max-request-bytes 0"), "max-request-bytes is 0: it must be at least");
     settings(&format!("--max-request-bytes {MAX_REQUEST_BYTES}")).unwrap();
     assert_fails(settings("--auto-compaction-retention long"), "must be a duration");
-    assert_fails(settings("--auto-compaction-retention 200years"), "below 136 years");
+    assert_fails(settings("--auto-compaction-retention 2000000h"), "below 136 years");
 }
 
 #[test]

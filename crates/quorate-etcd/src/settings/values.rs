@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use quorate::config_text::{self, parse_flag, parse_size};
 
 use super::table::{self, Setting, Support};
 use super::unknown::{missed_protection, misspelled_setting};
@@ -37,7 +38,7 @@ impl SettingValues {
         let mut values = Self::from_flags(table::SERVER, flags)?;
         let variable = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
         let file = values.values.remove("config-file").or(variable.map(|(_, path)| path.clone()));
-        let Some(file) = file.filter(|path| !path.is_empty()) else {
+        let Some(file) = file.as_deref().map(str::trim).filter(|path| !path.is_empty()) else {
             values.read_environment(environment)?;
             return values.classify();
         };
@@ -55,8 +56,8 @@ impl SettingValues {
             values.warnings.push(format!("ignored {names}: config-file replaces all variables"));
         }
         values.is_from_file = true;
-        let text = std::fs::read_to_string(&file).context(format!("cannot read {file}"))?;
-        values.read_yaml(&text).context(file)?;
+        let text = std::fs::read_to_string(file).context(format!("cannot read {file}"))?;
+        values.read_yaml(&text).context(file.to_owned())?;
         values.classify()
     }
 
@@ -91,7 +92,7 @@ impl SettingValues {
                 unknown.push(UnknownName {
                     written: variable.clone(),
                     name,
-                    is_off: value == "false",
+                    is_off: value.trim() == "false",
                 });
                 continue;
             };
@@ -169,14 +170,15 @@ impl SettingValues {
     }
 
     fn set(&mut self, setting: Setting, value: &str) -> Result<()> {
+        let value = if table::STORED.contains(&setting.name) { value } else { value.trim() };
         // Validate booleans, except for ignored settings: those accept any value, or none.
         let value = match (setting.is_boolean && setting.support != Support::Ignored, value) {
             (_, "") => return Ok(()),
             (false, value) => value,
-            (true, value) => match &*value.to_lowercase() {
-                "1" | "t" | "true" | "y" | "yes" | "on" => "true",
-                "0" | "f" | "false" | "n" | "no" | "off" => "false",
-                _ => bail!("{} is {value:?}: it must be true or false", setting.name),
+            (true, value) => match parse_flag(value) {
+                Ok(true) => "true",
+                Ok(false) => "false",
+                Err(_) => bail!("{} is {value:?}: it must be true or false", setting.name),
             },
         };
         self.values.insert(setting.name, value.to_owned());
@@ -250,9 +252,11 @@ impl SettingValues {
 
     pub(crate) fn number<T: TryFrom<i128>>(&self, name: &str) -> Result<T> {
         let text = self.text(name);
-        parse_integer(text).and_then(|number| number.try_into().ok()).with_context(|| {
-            format!("{name} is {text:?}: it must be a number of the type {}", type_name::<T>())
-        })
+        let is_size = name.ends_with("-bytes") && text.ends_with(char::is_alphabetic);
+        let size = || parse_size(text).ok().filter(|_| is_size).map(i128::from);
+        parse_integer(text).or_else(size).and_then(|number| number.try_into().ok()).with_context(
+            || format!("{name} is {text:?}: it must be a number of the type {}", type_name::<T>()),
+        )
     }
 
     /// Returns the numeric setting `name`. If it exceeds `max`, logs a warning and returns `max`.
@@ -266,11 +270,12 @@ impl SettingValues {
 
     pub(crate) fn duration(&self, name: &str) -> Result<Duration> {
         let text = self.text(name);
+        let invalid =
+            || format!("{name} is {text:?}: it must be a duration below 136 years, such as 1h30m");
+        let duration = parse_duration(text).with_context(invalid)?;
         // Timers add the duration to the current time, which must not overflow.
-        let duration = parse_duration(text).filter(|duration| duration.as_secs() < 1 << 32);
-        duration.with_context(|| {
-            format!("{name} is {text:?}: it must be a duration below 136 years, such as 1h30m")
-        })
+        ensure!(duration.as_secs() < 1 << 32, invalid());
+        Ok(duration)
     }
 
     /// Returns a setting's value. Fails unless the value is one of `choices`.
@@ -303,11 +308,11 @@ fn parse_integer(text: &str) -> Option<i128> {
     Some(if text.starts_with('-') { -number } else { number })
 }
 
-/// Parses a duration in Go's syntax, such as `1.5h`. A negative duration becomes 0.
-pub(super) fn parse_duration(text: &str) -> Option<Duration> {
+/// Parses a duration as the library does, and Go's further forms. A negative duration becomes 0.
+pub(super) fn parse_duration(text: &str) -> Result<Duration> {
     let mut normal = String::new();
     for letter in text.strip_prefix(['+', '-']).unwrap_or(text).replace(['µ', 'μ'], "u").chars() {
-        // Go allows `.5s` and `5.s`, so insert the missing zero for `humantime`.
+        // Go allows `.5s` and `5.s`, so insert the missing zero.
         let lacks_digit = match letter {
             '.' => !normal.ends_with(|last: char| last.is_ascii_digit()),
             _ => normal.ends_with('.') && !letter.is_ascii_digit(),
@@ -317,6 +322,6 @@ pub(super) fn parse_duration(text: &str) -> Option<Duration> {
         }
         normal.push(letter);
     }
-    let duration = humantime::parse_duration(&normal).ok()?;
-    Some(if text.starts_with('-') { Duration::ZERO } else { duration })
+    let duration = config_text::parse_duration(&normal).map_err(anyhow::Error::msg)?;
+    Ok(if text.starts_with('-') { Duration::ZERO } else { duration })
 }

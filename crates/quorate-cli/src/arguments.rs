@@ -1,18 +1,23 @@
 //! The commands and their arguments.
 
+use std::ffi::OsString;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::builder::Resettable;
+use clap::builder::{PathBufValueParser, Resettable, TypedValueParser};
 use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
 use clap_complete::Shell;
+use quorate::config_text::{check_path, parse_duration, parse_number};
 use quorate::{ClusterId, LeaseId};
 
-use crate::text::parse_key;
+const TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(86_400);
 
 const NOTES: &str = "PATH is the data directory of a stopped member, or a backup file. No command \
 changes it.\nWithout PATH, a command uses the cluster at --endpoints, or else the replica in \
-./.quorate.\nIn a key or a value, \\xNN \
-is any byte, and \\\\ is a backslash.\n\nExit code: 0 for success; 1 for corruption, an alarm, a \
+./.quorate.\n\
+To pass on a key or a name that a table prints with a backslash, add --escaped.\n\n\
+Exit code: 0 for success; 1 for corruption, an alarm, a \
 difference or something missing; 3 if the\nclient lacks a right; 4 if the cluster is unavailable; \
 5 if a change may have taken effect;\n2 for other errors.";
 
@@ -26,6 +31,7 @@ pub(crate) fn command() -> Command {
         .arg_required_else_help(true)
         .arg(flag("json", "Prints one JSON object on each line").global(true))
         .arg(flag("yes", "Does not ask before it destroys something").short('y').global(true))
+        .arg(flag("escaped", r"Reads \xNN in arguments as a byte, and \\ as \").global(true))
         .args(cluster_options().map(|arg| arg.global(true).help_heading("Cluster")))
         .subcommands(reading_commands())
         .subcommands(cluster_commands())
@@ -46,11 +52,18 @@ fn cluster_options() -> [Arg; 8] {
         file("tls-cert", "The certificate of this client").env("QUORATE_TLS_CERT"),
         file("tls-key", "The key of this client").env("QUORATE_TLS_KEY"),
         flag("no-tls", "Connects to ports without TLS"),
-        option("node", "NAME", "Sends a request that needs no quorum to this node"),
-        option("timeout", "SECONDS", "How long to wait for the cluster; at least 2")
-            .value_parser(value_parser!(u64).range(2..=86_400))
-            .default_value("10"),
+        option("node", "NAME", "Sends a request that needs no quorum to this node")
+            .value_parser(value_parser!(OsString)),
+        option("timeout", "DURATION", "How long to wait for the cluster; from 2s to 1d")
+            .value_parser(parse_timeout)
+            .default_value("10s"),
     ]
+}
+
+/// Parses a duration, or a number of seconds.
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_number(text).map(Duration::from_secs).or_else(|_| parse_duration(text))?;
+    TIMEOUTS.contains(&timeout).then_some(timeout).ok_or("it must be from 2s to 1d".to_owned())
 }
 
 /// Returns the commands that read a directory, a backup or a cluster.
@@ -68,9 +81,10 @@ fn reading_commands() -> [Command; 7] {
         reads_state("locks", "Lists the holders and waiters of locks, semaphores and elections"),
         reads_state("usage", "Sums up the sizes of the keys by prefix")
             .args(range())
-            .arg(depth.value_parser(value_parser!(usize)).default_value("1")),
+            .arg(depth.value_parser(parse_number::<usize>).default_value("1")),
         reads_state("backup", "Writes a backup to the new file OUTPUT")
             .arg(path("output", "OUTPUT", "The backup file to create").required(true))
+            .mut_arg("output", |output| output.value_parser(path_to_write()))
             .mut_arg("salvage", |salvage| salvage.requires(Resettable::Reset)),
     ]
     .map(|command| {
@@ -98,7 +112,9 @@ fn file_commands() -> [Command; 3] {
 }
 
 fn cluster_commands() -> [Command; 12] {
-    let value = Arg::new("value").value_name("VALUE").help("[default: the standard input]");
+    let value = Arg::new("value").value_name("VALUE").allow_negative_numbers(true);
+    // In a script, the standard input can be anything, such as a list that the script is reading.
+    let source = ArgGroup::new("source").args(["value", "stdin"]).required(true);
     let keys = || range().map(|arg| arg.conflicts_with("key"));
     let selection = ArgGroup::new("keys").args(["key", "prefix", "start", "end"]).multiple(true);
     let backup = option("from", "FILE", "Uploads this backup, and starts with its data");
@@ -106,10 +122,12 @@ fn cluster_commands() -> [Command; 12] {
     [
         Command::new("put")
             .about("Writes a key")
-            .args([key().required(true), value.value_parser(parse_key)]),
+            .args([key().required(true), value.value_parser(value_parser!(OsString))])
+            .args([flag("stdin", "Reads the value from the standard input"), allow_empty()])
+            .group(source),
         Command::new("delete")
             .about("Deletes a key, or a range of keys")
-            .arg(key())
+            .args([key(), allow_empty()])
             .args(keys())
             .group(selection.required(true)),
         Command::new("watch")
@@ -138,7 +156,7 @@ fn unlock() -> Command {
     Command::new("unlock")
         .about("Frees one holder of a lock, a semaphore or an election")
         .after_help("The holder may still be running. Its session and its other locks stay.")
-        .arg(name.required(true).value_parser(parse_key))
+        .arg(name.required(true).value_parser(value_parser!(OsString)))
         .arg(number("token", "Only the holder with this token; required if there are several"))
 }
 
@@ -151,7 +169,7 @@ fn credentials() -> Command {
             .num_args(1..)
             .value_parser(quorate_tcp::internals::parse_client_name),
         option("dir", "DIR", "The directory with the files of one cluster")
-            .value_parser(value_parser!(PathBuf))
+            .value_parser(path_to_write())
             .default_value("credentials"),
         flag("renew", "Also replaces the files of the names, or without names all files"),
         option("rotate", "STEP", "Runs one of the three steps that replace the authorities")
@@ -164,16 +182,17 @@ fn credentials() -> Command {
 }
 
 fn members() -> Command {
-    let member = || Arg::new("member").value_name("MEMBER").help("A name or an id").required(true);
+    let member = Arg::new("member").value_name("MEMBER").help("A name or an id").required(true);
+    let member = member.value_parser(value_parser!(OsString));
     let count =
         Arg::new("count").value_name("N").required(true).value_parser(value_parser!(u8).range(1..));
     Command::new("members").about("Lists or changes the members").subcommands([
         Command::new("list").about("Lists the members; the default"),
-        Command::new("remove").about("Removes a member").arg(member()),
+        Command::new("remove").about("Removes a member").arg(member.clone()),
         Command::new("set-voters").about("Sets the number of voters").arg(count),
         Command::new("transfer")
             .about("Makes a voter the Raft leader until the next election, whatever its priority")
-            .arg(member()),
+            .arg(member),
     ])
 }
 
@@ -181,14 +200,21 @@ fn queues() -> Command {
     let of_queue = |name, about| {
         let queue = Arg::new("queue").value_name("QUEUE").required(true);
         let scope = option("scope", "PREFIX", "The scope of the queue");
-        Command::new(name).about(about).args([queue, scope].map(|arg| arg.value_parser(parse_key)))
+        Command::new(name)
+            .about(about)
+            .args([queue, scope].map(|arg| arg.value_parser(value_parser!(OsString))))
     };
+    let changes_queue = |name, about| of_queue(name, about).arg(allow_empty());
     let state = option("state", "STATE", "Only the jobs in this state")
         .value_parser(crate::queues::STATES.map(quorate::queue::JobState::name));
     let of_jobs = |name, about| {
         let ids = Arg::new("ids").value_name("ID").num_args(1..).required_unless_present("all");
         let all = flag("all", "All dead jobs, or all jobs in `--state`").conflicts_with("ids");
-        of_queue(name, about).args([ids, all, state.clone()])
+        changes_queue(name, about).args([
+            ids.value_parser(value_parser!(OsString)),
+            all,
+            state.clone(),
+        ])
     };
     Command::new("queues").about("Shows or changes the queues and their jobs").subcommands([
         Command::new("counts").about("Counts the jobs and workers of each queue; the default"),
@@ -197,21 +223,24 @@ fn queues() -> Command {
             .arg(state.clone()),
         of_jobs("retry", "Runs dead or delayed jobs now"),
         of_jobs("cancel", "Deletes jobs, also running ones").visible_alias("delete"),
-        of_queue("clear", "Deletes all jobs and outcomes, and frees all ids")
+        changes_queue("clear", "Deletes all jobs and outcomes, and frees all ids")
             .arg(flag("outcomes", "Only the outcomes of jobs that have ended")),
-        of_queue("pause", "Stops new claims; running jobs continue"),
-        of_queue("resume", "Allows claims again"),
+        changes_queue("pause", "Stops new claims; running jobs continue"),
+        changes_queue("resume", "Allows claims again"),
     ])
 }
 
 fn schedules() -> Command {
-    let name = Arg::new("name").value_name("NAME").help("[default: all schedules of the scope]");
-    let scope = option("scope", "PREFIX", "The scope of the schedules").value_parser(parse_key);
+    let name = Arg::new("name").value_name("NAME").value_parser(value_parser!(OsString));
+    let all = flag("all", "All schedules of the scope");
+    let scope = option("scope", "PREFIX", "The scope of the schedules")
+        .value_parser(value_parser!(OsString));
     Command::new("schedules").about("Lists or resets the schedules").subcommands([
         Command::new("list").about("Lists the schedules; the default"),
         Command::new("reset")
             .about("Moves cursors that are in the future back to the time of this machine")
-            .args([name, scope]),
+            .args([name, all, scope, allow_empty()])
+            .group(ArgGroup::new("schedules").args(["name", "all"]).required(true)),
     ])
 }
 
@@ -239,7 +268,12 @@ fn directory_options(wal_dir: &'static str, aside: &'static str, of: &str) -> [A
 }
 
 fn key() -> Arg {
-    Arg::new("key").value_name("KEY").value_parser(parse_key)
+    Arg::new("key").value_name("KEY").value_parser(value_parser!(OsString))
+}
+
+/// Returns the flag whose presence makes a command refuse empty arguments by default.
+fn allow_empty() -> Arg {
+    flag("allow-empty", "Accepts empty input, which an unset variable would also give")
 }
 
 fn revision() -> Arg {
@@ -247,7 +281,7 @@ fn revision() -> Arg {
 }
 
 fn range() -> [Arg; 3] {
-    let key = |name, help| option(name, "KEY", help).value_parser(parse_key);
+    let key = |name, help| option(name, "KEY", help).value_parser(value_parser!(OsString));
     [
         key("prefix", "Only the keys with this prefix").conflicts_with_all(["start", "end"]),
         key("start", "Only this key and later ones"),
@@ -259,8 +293,13 @@ fn path(name: &'static str, value: &'static str, help: &'static str) -> Arg {
     Arg::new(name).value_name(value).help(help).value_parser(value_parser!(PathBuf))
 }
 
+/// Refuses a mistyped path, at which a command would create files without an error.
+fn path_to_write() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| check_path("the path", &path).map(|()| path))
+}
+
 fn number(name: &'static str, help: &str) -> Arg {
-    option(name, "N", help).value_parser(value_parser!(u64))
+    option(name, "N", help).value_parser(parse_number::<u64>)
 }
 
 fn option(name: &'static str, value: &'static str, help: &str) -> Arg {

@@ -12,8 +12,8 @@ use crate::cluster::Cluster;
 use crate::commands::range;
 use crate::output::Field::Number;
 use crate::output::Output;
-use crate::rows;
 use crate::text::escape;
+use crate::{rows, values};
 
 /// The limit for a value from standard input. No member accepts a larger request.
 const MAX_VALUE_BYTES: u64 = 64 << 20;
@@ -24,19 +24,16 @@ const NAMED_KEYS: usize = 5;
 /// The marker in all reserved keys, which hold the data of locks, queues and similar types.
 const RESERVED_MARKER: &[u8] = b"\xffquorate/";
 
-fn bytes<'a>(arguments: &'a ArgMatches, name: &str) -> Option<&'a Vec<u8>> {
-    arguments.get_one(name)
-}
-
 fn is_reserved(key: &[u8]) -> bool {
     key.windows(RESERVED_MARKER.len()).any(|part| part == RESERVED_MARKER)
 }
 
 pub(crate) fn put(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let key = bytes(arguments, "key").expect("it is required");
-    let mut value = bytes(arguments, "value").cloned().unwrap_or_default();
-    if !arguments.contains_id("value") {
+    let key = &values::required(arguments, "key")?;
+    let mut value = values::bytes(arguments, "value")?.unwrap_or_default();
+    if arguments.get_flag("stdin") {
         stdin().take(MAX_VALUE_BYTES + 1).read_to_end(&mut value)?;
+        values::check_empty(arguments, "the standard input", &value)?;
     }
     if is_reserved(key) {
         out.confirm(format_args!("overwrite {}, a key of a lock or a similar type", escape(key)))?;
@@ -46,14 +43,14 @@ pub(crate) fn put(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
     Ok(())
 }
 
-fn selected(arguments: &ArgMatches) -> KeyRange {
-    bytes(arguments, "key").map_or_else(|| range(arguments), KeyRange::key)
+fn selected(arguments: &ArgMatches) -> Result<KeyRange> {
+    values::bytes(arguments, "key")?.map_or_else(|| range(arguments), |key| Ok(KeyRange::key(key)))
 }
 
 /// Deletes the selected keys. Returns whether there was a key to delete.
 pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let range = selected(arguments)?;
     let store = cluster.store(out)?;
-    let range = selected(arguments);
     // Count the keys for the confirmation prompt. Continue without a count if permission is denied,
     // because a client may be allowed to delete keys but not to read them.
     let count = store.range(range.clone()).include_reserved().count_only().timeout(cluster.timeout);
@@ -63,8 +60,8 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
             return Ok(false);
         }
         Ok(count) if range.single().is_none() => {
-            let prefix =
-                bytes(arguments, "prefix").map(|prefix| format!("the prefix {}", escape(prefix)));
+            let prefix = values::bytes(arguments, "prefix")?.filter(|prefix| !prefix.is_empty());
+            let prefix = prefix.map(|prefix| format!("the prefix {}", escape(&prefix)));
             let place = prefix.unwrap_or_else(|| format!("the range {range:?}"));
             let kept = if is_reserved(range.start()) { "" } else { ", but no locks or jobs" };
             out.confirm(format_args!("delete up to {count} keys in {place}{kept}"))?;
@@ -80,7 +77,7 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
 
 /// Prints changes until the output is closed.
 pub(crate) fn watch(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let mut watch = cluster.store(out)?.watch(selected(arguments)).include_reserved();
+    let mut watch = cluster.store(out)?.watch(selected(arguments)?).include_reserved();
     if let Some(revision) = arguments.get_one("revision") {
         watch = watch.from_revision(Revision::new(*revision));
     }
@@ -150,12 +147,14 @@ pub(crate) fn schedules(
         out.rows(overview.schedules.iter().map(rows::schedule));
         return Ok(true);
     };
+    let scope = values::bytes(arguments, "scope")?;
+    let name = values::texts(arguments, "name")?.pop();
     let store = cluster.store(out)?;
-    let scope = bytes(arguments, "scope");
     let schedules = scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).schedules();
-    let name = arguments.get_one::<String>("name");
     let mut ahead = schedules.list().timeout(cluster.timeout).wait()?;
-    ahead.retain(|schedule| schedule.is_ahead && name.is_none_or(|name| *name == schedule.name));
+    ahead.retain(|schedule| {
+        schedule.is_ahead && name.as_ref().is_none_or(|name| *name == schedule.name)
+    });
     if ahead.is_empty() {
         out.note("no such schedule is ahead of the clock of this machine: check `--scope`");
         return Ok(false);

@@ -15,8 +15,8 @@ use quorate::{Error, ErrorKind, Store, WriteOutcome};
 use quorate_tcp::Tls;
 use quorate_tcp::internals::{DevFolder, OPERATOR, client_credentials};
 
-use crate::describe;
 use crate::output::{Output, SearchedKeys};
+use crate::{describe, values};
 
 /// The pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -51,7 +51,7 @@ impl Cluster {
     pub(crate) fn new(arguments: &ArgMatches) -> Result<Self> {
         let endpoints = arguments.get_many::<String>("endpoints").into_iter().flatten();
         let mut endpoints: Vec<_> =
-            endpoints.filter(|endpoint| !endpoint.is_empty()).cloned().collect();
+            endpoints.filter(|endpoint| !endpoint.trim().is_empty()).cloned().collect();
         let mut credentials = arguments.get_one::<PathBuf>("credentials").cloned();
         let files =
             ["tls-ca", "tls-cert", "tls-key"].map(|name| arguments.get_one::<PathBuf>(name));
@@ -82,8 +82,9 @@ impl Cluster {
                  or --tls-ca, --tls-cert and --tls-key, or --no-tls"
             ),
         };
-        let timeout = Duration::from_secs(*arguments.get_one("timeout").expect("it has a default"));
-        Ok(Self { endpoints, is_dev, tls, timeout, node: arguments.get_one("node").cloned() })
+        let timeout = *arguments.get_one("timeout").expect("it has a default");
+        let node = values::texts(arguments, "node")?.pop();
+        Ok(Self { endpoints, is_dev, tls, timeout, node })
     }
 
     /// Connects as an ordinary client, which needs a quorum.
@@ -115,7 +116,7 @@ impl Cluster {
             match attempt(out) {
                 Err(error) if can_retry(&error) && Instant::now() < deadline => {
                     if std::mem::take(&mut is_first) {
-                        let limit = self.timeout.as_secs();
+                        let limit = self.timeout.as_secs_f64();
                         out.note(format_args!("retrying for {limit} s: {}", describe(&error)));
                     }
                     thread::sleep(RETRY_PAUSE);

@@ -14,7 +14,7 @@ use quorate::{Bytes, Index, KeyRange, Revision};
 
 use crate::cluster::Cluster;
 use crate::output::{Output, SearchedKeys};
-use crate::{arguments, backup, changes, credentials, members, queues, rows, unlock};
+use crate::{arguments, backup, changes, credentials, members, queues, rows, unlock, values};
 
 /// The names of the command-line arguments that select a data directory or a backup to read.
 #[derive(Clone, Copy)]
@@ -38,6 +38,10 @@ pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Resul
             SearchedKeys::Some => " among the keys that were searched",
         };
         out.note(format_args!("there are no {items}{limit}"));
+    }
+    let has_missed = !is_clean || (listed_items(name, arguments).is_some() && !out.has_rows);
+    if has_missed && values::has_unread_escapes(arguments) {
+        out.note("the arguments count as typed: if a table has printed them, add --escaped");
     }
     Ok(is_clean)
 }
@@ -68,7 +72,7 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
         "diff" => {
             let left = load(arguments, INPUT, out)?;
             let right = load(arguments, OTHER_INPUT, out)?;
-            let differences = left.diff(&right, range(arguments), revision(arguments))?;
+            let differences = left.diff(&right, range(arguments)?, revision(arguments))?;
             let has_differences =
                 out.rows(differences.map(|difference| rows::difference(&difference)));
             return Ok(!has_differences);
@@ -115,15 +119,15 @@ pub(crate) fn overview(cluster: &Cluster, out: &mut Output) -> Result<Overview> 
 
 /// Runs a query on a directory, a backup or a cluster.
 fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let key = || Bytes::from(arguments.get_one::<Vec<u8>>("key").expect("it is required").clone());
+    let key = || values::required(arguments, "key").map(Bytes::from);
     let (query, if_missing) = match name {
-        "keys" => (StateQuery::Keys(range(arguments), revision(arguments)), None),
-        "get" => (StateQuery::Get(key(), revision(arguments)), Some("the key does not exist")),
-        "history" => (StateQuery::History(key()), Some("the key has no stored version")),
+        "keys" => (StateQuery::Keys(range(arguments)?, revision(arguments)), None),
+        "get" => (StateQuery::Get(key()?, revision(arguments)), Some("the key does not exist")),
+        "history" => (StateQuery::History(key()?), Some("the key has no stored version")),
         "locks" => (StateQuery::Locks, None),
         _ => {
             let depth = *arguments.get_one("depth").expect("it has a default");
-            (StateQuery::Usage(range(arguments), depth), None)
+            (StateQuery::Usage(range(arguments)?, depth), None)
         }
     };
     // Check this conflict by hand, because clap would miss a `--json` that comes before the
@@ -246,15 +250,15 @@ pub(crate) fn early_end(arguments: &ArgMatches, status: &StoredStatus) -> Option
     }
 }
 
-pub(crate) fn range(arguments: &ArgMatches) -> KeyRange {
-    let key = |name| arguments.get_one::<Vec<u8>>(name).cloned();
-    match (key("prefix"), key("start"), key("end")) {
+pub(crate) fn range(arguments: &ArgMatches) -> Result<KeyRange> {
+    let key = |name| values::bytes(arguments, name);
+    Ok(match (key("prefix")?, key("start")?, key("end")?) {
         (Some(prefix), ..) => KeyRange::prefix(prefix),
         (None, Some(start), Some(end)) => (start..end).into(),
         (None, Some(start), None) => (start..).into(),
         (None, None, Some(end)) => (..end).into(),
         (None, None, None) => KeyRange::all(),
-    }
+    })
 }
 
 fn status(inspector: &Inspector, out: &mut Output) -> Result<bool> {

@@ -17,6 +17,7 @@ mod queues;
 mod rows;
 mod text;
 mod unlock;
+mod values;
 
 use std::process::ExitCode;
 
@@ -32,7 +33,18 @@ const UNAVAILABLE: u8 = 4;
 const UNKNOWN_OUTCOME: u8 = 5;
 
 fn main() -> ExitCode {
-    let matches = arguments::command().get_matches();
+    let matches = match arguments::command().try_get_matches() {
+        Ok(matches) => matches,
+        Err(help) if !help.use_stderr() => help.exit(),
+        Err(error) => {
+            // A note shows the control characters of a wrong value, which can be its only fault.
+            let mut out = Output::new(false, false);
+            for line in error.to_string().split_terminator('\n') {
+                out.note(line);
+            }
+            return ExitCode::from(FAILURE);
+        }
+    };
     let (name, arguments) = matches.subcommand().expect("clap requires a command");
     let mut out = Output::new(arguments.get_flag("json"), arguments.get_flag("yes"));
     let result = commands::run(name, arguments, &mut out);

@@ -14,7 +14,7 @@ use quorate::{Error, ErrorKind, Revision, WriteOutcome};
 
 use crate::cluster::{Cluster, ClusterNode, FailedEndpoint};
 use crate::output::{Field, Output};
-use crate::rows;
+use crate::{rows, values};
 
 /// Prints the cluster status as seen by the chosen node, and lists all nodes. Returns whether
 /// every node answered and there is no alarm.
@@ -189,7 +189,7 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
 }
 
 fn find<'a>(summary: &'a NodeSummary, arguments: &ArgMatches) -> Result<&'a MemberSummary> {
-    let wanted = arguments.get_one::<String>("member").expect("it is required");
+    let wanted = &values::texts(arguments, "member")?[0];
     let members = summary.members.iter();
     let found = members.filter(|member| member.name == *wanted || member.id.to_string() == *wanted);
     match Vec::from_iter(found)[..] {

@@ -9,7 +9,7 @@ use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressFinish, Pro
 use quorate::inspect::InspectProgress;
 use serde_json::{Value, json};
 
-use crate::text::{escape, printable};
+use crate::text::{escape_cell, printable};
 
 /// Rows are printed in pages of about this size, so that memory use does not grow with the number
 /// of rows.
@@ -34,7 +34,9 @@ pub(crate) enum Field {
     Number(u64),
     Signed(i64),
     Size(u64),
+    /// Text for people.
     Text(String),
+    /// A key, a value, a name or an id, which `--escaped` reads back from a table.
     Bytes(Vec<u8>),
     List(Vec<Field>),
     Object(Row),
@@ -66,11 +68,11 @@ impl Field {
             Self::Bytes(bytes) if bytes.len() > MAX_CELL_BYTES => {
                 format!(
                     "{}... ({} bytes, see --json)",
-                    escape(&bytes[..MAX_CELL_BYTES]),
+                    escape_cell(&bytes[..MAX_CELL_BYTES]),
                     bytes.len()
                 )
             }
-            Self::Bytes(bytes) => escape(bytes),
+            Self::Bytes(bytes) => escape_cell(bytes),
             Self::List(items) if items.is_empty() => "-".to_owned(),
             Self::List(items) => {
                 let separator = if matches!(items[0], Self::Number(_)) { " " } else { "\n" };

@@ -10,8 +10,8 @@ use crate::cluster::Cluster;
 use crate::commands::overview;
 use crate::output::Field::{Flag, Number};
 use crate::output::Output;
-use crate::rows;
 use crate::text::escape;
+use crate::{rows, values};
 
 const PAGE_JOBS: usize = 1_000;
 
@@ -51,9 +51,9 @@ pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
 }
 
 fn open(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<Queue> {
+    let scope = values::bytes(arguments, "scope")?;
+    let name = values::required(arguments, "queue")?;
     let store = cluster.store(out)?;
-    let scope = arguments.get_one::<Vec<u8>>("scope");
-    let name = arguments.get_one::<Vec<u8>>("queue").expect("it is required");
     Ok(scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).queue(name))
 }
 
@@ -98,15 +98,14 @@ fn change_jobs(
     timeout: Duration,
     out: &mut Output,
 ) -> Result<bool> {
-    let mut ids =
-        Vec::from_iter(arguments.get_many::<String>("ids").into_iter().flatten().cloned());
+    let mut ids = values::texts(arguments, "ids")?;
     let mut wanted = chosen_state(arguments);
     if arguments.get_flag("all") {
         let state = wanted.unwrap_or(JobState::Dead);
         wanted = Some(state);
         for_each_job(queue, state, timeout, |job| {
             if command == "retry" && job.is_superseded {
-                out.note(format_args!("{} {}", job.id, retry_obstacle(job)));
+                out.note(format_args!("{} {}", escape(job.id.as_bytes()), retry_obstacle(job)));
             } else {
                 ids.push(job.id.clone());
             }
@@ -128,13 +127,14 @@ fn change_jobs(
     // Hold back an error until the number of changed jobs is printed.
     let mut changed = 0;
     let result = ids.iter().try_for_each(|id| {
+        let shown = escape(id.as_bytes());
         let Some(job) = queue.info(id).timeout(timeout).wait()? else {
-            out.note(format_args!("{id} is not a job of this queue"));
+            out.note(format_args!("{shown} is not a job of this queue"));
             return Ok(());
         };
         if let Some(wanted) = wanted.filter(|wanted| *wanted != job.state) {
             let state = job.state.name();
-            out.note(format_args!("{id} is {state}, and not {}", wanted.name()));
+            out.note(format_args!("{shown} is {state}, and not {}", wanted.name()));
             return Ok(());
         }
         let is_retry = command == "retry";
@@ -144,7 +144,7 @@ fn change_jobs(
             changed += 1;
         } else {
             let cause = if is_retry { retry_obstacle(&job) } else { "has ended already" };
-            out.note(format_args!("{id} {cause}"));
+            out.note(format_args!("{shown} {cause}"));
         }
         anyhow::Ok(())
     });

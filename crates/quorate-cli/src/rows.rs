@@ -29,7 +29,7 @@ pub(crate) fn status(status: &StoredStatus) -> Row {
     if let Some(directory) = &status.directory {
         row.extend([
             ("member", optional(directory.member.as_ref(), text)),
-            ("name", optional(directory.name.as_ref(), text)),
+            ("name", optional(directory.name.as_ref(), bytes)),
             ("term", Number(directory.term.get())),
             ("log_start", Number(directory.log_start.get())),
             ("committed", Number(directory.committed.get())),
@@ -67,9 +67,9 @@ pub(crate) fn cluster_status(summary: &NodeSummary, nodes: Vec<Field>) -> Row {
     let mut row = vec![
         ("cluster", text(&summary.cluster)),
         ("member", text(&summary.id)),
-        ("name", text(&summary.name)),
+        ("name", bytes(&summary.name)),
         ("term", Number(summary.term.get())),
-        ("raft_leader", optional(leader, |member| text(&member.name))),
+        ("raft_leader", optional(leader, |member| bytes(&member.name))),
         ("quorum", Flag(summary.data_age.is_none() && !summary.is_stalled)),
         ("voters", Number(summary.target_voters as u64)),
         ("quota_bytes", Size(summary.quota_bytes)),
@@ -83,7 +83,7 @@ pub(crate) fn node(answer: &NodeAnswer) -> Field {
     Object(match answer {
         Ok(node) => vec![
             ("endpoint", text(&node.address)),
-            ("name", text(&node.summary.name)),
+            ("name", bytes(&node.summary.name)),
             ("state", text(&node.summary.state)),
             ("ready", Flag(node.summary.is_ready)),
             ("applied", Number(node.summary.store.applied.get())),
@@ -105,12 +105,12 @@ pub(crate) fn alarm(nodes: &[String], alarm: &Alarm) -> Field {
 }
 
 pub(crate) fn reset_schedule(name: &str) -> Row {
-    vec![("name", text(&name))]
+    vec![("name", bytes(name))]
 }
 
 pub(crate) fn running_member(member: &MemberSummary) -> Row {
     vec![
-        ("name", text(&member.name)),
+        ("name", bytes(&member.name)),
         ("id", text(&member.id)),
         ("address", text(&member.address)),
         ("role", text(&member.role)),
@@ -134,8 +134,8 @@ pub(crate) fn event(event: &Event) -> Row {
 
 pub(crate) fn queue(queue: &QueueSummary) -> Row {
     vec![
-        ("scope", text(&queue.scope)),
-        ("name", text(&queue.name)),
+        ("scope", bytes(&queue.scope)),
+        ("name", bytes(&queue.name)),
         ("paused", Flag(queue.is_paused)),
         ("workers", Number(queue.worker_count)),
         ("ready", Number(queue.ready)),
@@ -145,7 +145,7 @@ pub(crate) fn queue(queue: &QueueSummary) -> Row {
         ("blocked", Number(queue.blocked)),
         ("ordering_keys", Number(queue.ordering_keys)),
         ("dead", Number(queue.dead)),
-        ("oldest", optional(queue.oldest.as_ref(), |(id, _)| text(id))),
+        ("oldest", optional(queue.oldest.as_ref(), |(id, _)| bytes(id))),
         ("oldest_age_s", optional(queue.oldest.as_ref(), |(_, age)| seconds(*age))),
     ]
 }
@@ -153,8 +153,8 @@ pub(crate) fn queue(queue: &QueueSummary) -> Row {
 pub(crate) fn workers(queue: &QueueSummary) -> Vec<Row> {
     let row = |worker: &WorkerSummary| {
         vec![
-            ("scope", text(&queue.scope)),
-            ("queue", text(&queue.name)),
+            ("scope", bytes(&queue.scope)),
+            ("queue", bytes(&queue.name)),
             ("member", optional(worker.member.as_ref(), text)),
             ("client", optional(worker.client.as_ref(), text)),
             ("address", optional(worker.address.as_ref(), text)),
@@ -167,7 +167,7 @@ pub(crate) fn workers(queue: &QueueSummary) -> Vec<Row> {
 
 pub(crate) fn job(job: &JobInfo) -> Row {
     vec![
-        ("id", text(&job.id)),
+        ("id", bytes(&job.id)),
         ("state", text(&job.state)),
         ("priority", Field::Signed(job.priority.into())),
         ("ordering_key", optional(job.ordering_key.as_ref(), |key| Field::Bytes(key.to_vec()))),
@@ -184,9 +184,9 @@ pub(crate) fn job(job: &JobInfo) -> Row {
 pub(crate) fn schedule(schedule: &ScheduleSummary) -> Row {
     let time = |ms| jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok();
     vec![
-        ("name", text(&schedule.name)),
+        ("name", bytes(&schedule.name)),
         ("timing", text(&schedule.timing)),
-        ("queue", text(&schedule.queue)),
+        ("queue", bytes(&schedule.queue)),
         ("paused", Flag(schedule.is_paused)),
         ("next_due", optional(schedule.next_due_ms.and_then(time).as_ref(), text)),
         ("runs", Number(schedule.runs)),
@@ -198,8 +198,8 @@ pub(crate) fn group_members(group: &GroupSummary) -> Vec<Row> {
     let row = |process: &GroupMemberSummary| {
         let has_value = process.value.len() as u64 == process.value_bytes;
         vec![
-            ("group", text(&group.name)),
-            ("name", text(&process.name)),
+            ("group", bytes(&group.name)),
+            ("name", bytes(&process.name)),
             ("value", if has_value { bytes(&process.value) } else { Missing }),
             ("value_bytes", Size(process.value_bytes)),
             ("member", optional(process.member.as_ref(), text)),
@@ -225,7 +225,7 @@ pub(crate) fn shards(set: &ShardsSummary) -> Vec<Row> {
     let row = |worker, shards: &[u64]| {
         let shards = list(shards, |index| Number(*index));
         vec![
-            ("name", text(&set.name)),
+            ("name", bytes(&set.name)),
             ("count", Number(set.count)),
             ("worker", worker),
             ("shards", shards),
@@ -241,7 +241,7 @@ pub(crate) fn shards(set: &ShardsSummary) -> Vec<Row> {
 fn member(member: &StoredMember) -> Field {
     Object(vec![
         ("id", text(&member.id)),
-        ("name", text(&member.name)),
+        ("name", bytes(&member.name)),
         ("address", text(&member.address)),
         ("voter", Flag(member.is_voter)),
         ("version", text(&member.version)),
@@ -402,8 +402,8 @@ fn text<T: ToString>(value: &T) -> Field {
     Field::Text(value.to_string())
 }
 
-fn bytes(bytes: &[u8]) -> Field {
-    Field::Bytes(bytes.to_vec())
+fn bytes<T: AsRef<[u8]> + ?Sized>(bytes: &T) -> Field {
+    Field::Bytes(bytes.as_ref().to_vec())
 }
 
 fn seconds(span: Duration) -> Field {

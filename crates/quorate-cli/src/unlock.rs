@@ -14,15 +14,15 @@ use quorate::{Compare, Op, Revision, Store, WriteOutcome};
 
 use crate::cluster::Cluster;
 use crate::output::Output;
-use crate::rows;
 use crate::text::escape;
+use crate::{rows, values};
 
 /// How many holders the command lists if it cannot choose one.
 const NAMED_HOLDERS: usize = 10;
 
 /// Runs the command. Returns false if there is no such holder, or if the holder has already left.
 pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let name = arguments.get_one::<Vec<u8>>("name").expect("it is required");
+    let name = &values::required(arguments, "name")?;
     let token = arguments.get_one("token").copied().map(Revision::new);
     let store = cluster.store(out)?;
     let entries = list_entries(cluster, name, out)?;

@@ -301,7 +301,7 @@ fn keys_are_written_and_watched(cluster: &Deployment) {
     cluster.check("put color green", 0, "revision");
     assert!(watch.wait().unwrap().success(), "a closed pipe ends the command quietly");
 
-    let mut put = cluster.command("worker", "put large");
+    let mut put = cluster.command("worker", "put large --stdin");
     let mut put = put.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(&vec![b'x'; 1_500 << 10]).unwrap();
     assert!(put.wait().unwrap().success());
@@ -337,11 +337,11 @@ fn cursors_in_the_future_are_reset(cluster: &Deployment) {
         schedules.declare(schedule).wait().unwrap();
     }
     cluster.check("status", 1, "\"eu/first\" has its cursor in the future");
-    cluster.check("schedules reset --yes", 1, "--scope");
-    cluster.check("schedules reset --scope eu/", 2, "[first, second]");
+    cluster.check("schedules reset --all --yes", 1, "--scope");
+    cluster.check("schedules reset --all --scope eu/", 2, "[first, second]");
     cluster.check("schedules reset first --scope eu/ --yes", 0, "first");
     cluster.wait_for("status --json", r#""kind":"schedule_ahead""#, 1);
-    cluster.check("schedules reset --scope eu/ --yes", 0, "second");
+    cluster.check("schedules reset --all --scope eu/ --yes", 0, "second");
     cluster.wait_for("status --json", "schedule_ahead", 0);
 }
 

@@ -244,7 +244,7 @@ fn the_client_needs_the_right_to_write_the_lock() {
     let guard = member.store.lock(b"job\xff".to_vec()).acquire().wait().unwrap();
     let check = |access, code, expected| {
         let port = serve_clients_without_tls(&member.node, "127.0.0.1:0", access).unwrap();
-        check_at(port.local_addr(), r"unlock job\xff --yes", code, expected);
+        check_at(port.local_addr(), r"unlock job\xff --escaped --yes", code, expected);
     };
     check(Access::none(), 1, "that this client may see");
     check(Access::none().read(KeyRange::all()), 3, "may not write");

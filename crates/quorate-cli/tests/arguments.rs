@@ -1,0 +1,223 @@
+//! Passes arguments to the CLI as people and scripts type them.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::unwrap_used,
+    reason = "a test may use files and processes"
+)]
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use quorate::schedule::Schedule;
+use quorate::{Access, Config, LocalNetwork, Node, Store};
+use quorate_tcp::{ClientListener, serve_clients_without_tls};
+use tempfile::TempDir;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+struct Member {
+    store: Store,
+    port: ClientListener,
+    _node: Node,
+    root: TempDir,
+}
+
+impl Member {
+    fn start(name: &str) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let config = Config::new(name, root.path().join("a")).bootstrap_if_all_empty(true);
+        let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+        let access = Access::all().administration();
+        let port = serve_clients_without_tls(&node, "127.0.0.1:0", access).unwrap();
+        fs::write(root.path().join("input"), "").unwrap();
+        Self { store: node.store(), port, _node: node, root }
+    }
+
+    /// Sets the standard input of the next commands.
+    fn set_input(&self, text: &str) {
+        fs::write(self.root.path().join("input"), text).unwrap();
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        command.current_dir(self.root.path()).arg("--no-tls");
+        command.env("QUORATE_ENDPOINTS", format!(" {}\r", self.port.local_addr()));
+        command.stdin(fs::File::open(self.root.path().join("input")).unwrap());
+        command
+    }
+
+    /// Checks the exit code and the output of a command. Returns its standard output.
+    #[track_caller]
+    fn check(&self, arguments: &[&str], code: i32, expected: &str) -> String {
+        let out = self.command().args(arguments).output().unwrap();
+        let stdout = String::from_utf8(out.stdout).unwrap();
+        let text = format!("{stdout}{}", String::from_utf8(out.stderr).unwrap());
+        let is_expected = out.status.code() == Some(code) && text.contains(expected);
+        assert!(is_expected, "{arguments:?}: {}: {text}", out.status);
+        stdout
+    }
+
+    /// Returns a cell of the first row of a table, as a person would copy it.
+    #[track_caller]
+    fn cell(&self, arguments: &[&str], column: usize) -> String {
+        let table = self.check(arguments, 0, "");
+        let cells = table.lines().nth(1).unwrap().split("  ").map(str::trim);
+        cells.filter(|cell| !cell.is_empty()).nth(column).unwrap().to_owned()
+    }
+
+    fn value(&self, key: impl AsRef<[u8]>) -> Option<Vec<u8>> {
+        let found = self.store.get(key.as_ref().to_vec()).wait().unwrap();
+        found.kv.map(|kv| kv.value().to_vec())
+    }
+
+    fn declare_ahead(&self, name: &str) {
+        let schedules = self.store.schedules().with_clock(|| SystemTime::now() + HOUR * 10);
+        let schedule = Schedule::every(name, HOUR, self.store.queue("q").enqueue(""));
+        schedules.declare(schedule).wait().unwrap();
+    }
+}
+
+#[test]
+fn an_argument_is_stored_as_typed() {
+    let member = Member::start("a");
+    for text in [r#"{"dir":"C:\\new"}"#, r"C:\new", r"\x41", r"ends\", " blanks ", "two\r\nlines"] {
+        member.check(&["put", text, text], 0, "revision");
+        assert_eq!(member.value(text).unwrap(), text.as_bytes());
+        assert_eq!(member.check(&["get", text, "--raw"], 0, ""), text);
+        member.check(&["history", text], 0, "");
+        member.check(&["keys", "--prefix", text], 0, "KEY");
+        member.check(&["delete", "-y", text], 0, "deleted");
+    }
+    member.check(&["put", "k", "-1"], 0, "revision");
+    assert_eq!(member.value("k").unwrap(), b"-1");
+    #[cfg(unix)]
+    {
+        let latin_1: &std::ffi::OsStr = std::os::unix::ffi::OsStrExt::from_bytes(b"caf\xe9");
+        assert!(
+            member.command().args(["put", "k"]).arg(latin_1).output().unwrap().status.success()
+        );
+        assert_eq!(member.value("k").unwrap(), b"caf\xe9");
+    }
+}
+
+#[test]
+fn escapes_need_the_flag() {
+    let member = Member::start("a");
+    member.check(&["put", "--escaped", r"k\xff", r#"\\ \x00\n\r\t\'\""#], 0, "revision");
+    assert_eq!(member.value(b"k\xff").unwrap(), b"\\ \0\n\r\t'\"");
+    member.check(&["get", r"k\xff"], 1, "add --escaped");
+    member.check(&["keys", "--prefix", r"k\xff"], 0, "add --escaped");
+    member.check(&["--escaped", "put", "k", r"C:\dir"], 2, "a backslash must begin");
+    member.check(&["--escaped", "queues", "retry", "q", r"\xff"], 2, "not UTF-8");
+}
+
+#[test]
+fn what_a_listing_prints_can_be_passed_back() {
+    let member = Member::start(r"a\b");
+    let store = &member.store;
+    for name in [r"a\b", r"a\\b", r"a\x0ab", "a\nb", " a b ", "größe"] {
+        store.put(name, "").wait().unwrap();
+        member.check(&["delete", "--escaped", "-y", &member.cell(&["keys"], 0)], 0, "deleted");
+
+        store.scoped(name).queue(name).enqueue("").id(name).wait().unwrap();
+        let [scope, queue] = [0, 1].map(|column| member.cell(&["queues"], column));
+        let id = member.cell(&["queues", "list", "--escaped", &queue, "--scope", &scope], 0);
+        member.check(
+            &["queues", "cancel", "--escaped", "-y", &queue, &id, "--scope", &scope],
+            0,
+            "",
+        );
+
+        let guard = store.lock(name).acquire().ttl(HOUR).wait().unwrap();
+        member.check(&["unlock", "--escaped", "-y", &member.cell(&["locks"], 0)], 0, "");
+        guard.lost().wait();
+    }
+    member.declare_ahead("a\\b\n");
+    let name = member.cell(&["schedules"], 0);
+    member.check(&["schedules", "reset", "--escaped", "-y", &name], 0, &name);
+    let name = member.cell(&["members"], 0);
+    member.check(&["members", "remove", "--escaped", &name, "--node", &name], 2, "pass --yes");
+}
+
+#[test]
+fn an_unset_variable_erases_no_value() {
+    let member = Member::start("a");
+    member.store.put("k", "kept").wait().unwrap();
+    member.check(&["put", "k"], 2, "--stdin");
+    member.check(&["put", "k", ""], 2, "--allow-empty");
+    member.check(&["put", "k", "--stdin"], 2, "--allow-empty");
+    member.set_input("the list that a loop of the script reads\n");
+    member.check(&["put", "k"], 2, "--stdin");
+    member.check(&["put", "k", "v", "--stdin"], 2, "cannot be used with");
+    assert_eq!(member.value("k").unwrap(), b"kept");
+
+    member.check(&["put", "k", "", "--allow-empty"], 0, "revision");
+    assert_eq!(member.value("k").unwrap(), b"");
+    member.set_input("a\\\\b\n");
+    member.check(&["put", "k", "--stdin", "--escaped"], 0, "revision");
+    assert_eq!(member.value("k").unwrap(), b"a\\\\b\n");
+}
+
+#[test]
+fn an_unset_variable_deletes_no_keys() {
+    let member = Member::start("a");
+    member.store.put("k", "kept").wait().unwrap();
+    member.check(&["delete", "--prefix", "", "--yes"], 2, "--prefix is empty");
+    member.check(&["delete", "--start", "", "--end", "l", "--yes"], 2, "--start is empty");
+    member.check(&["delete", "--start", "a", "--end", "", "--yes"], 2, "--end is empty");
+    member.check(&["delete", "", "--yes"], 2, "is empty");
+    member.check(&["keys", "--prefix", ""], 0, "KEY");
+    member.check(&["delete", "--prefix", "", "--allow-empty", "--yes"], 0, "deleted");
+    assert_eq!(member.value("k"), None);
+}
+
+#[test]
+fn an_unset_variable_selects_no_other_queue_or_schedule() {
+    let member = Member::start("a");
+    let queue = member.store.queue("q");
+    queue.enqueue("").id("1").wait().unwrap();
+    member.declare_ahead("daily");
+    for line in [
+        "queues clear q",
+        "queues cancel q 1",
+        "queues retry q --all",
+        "queues pause q",
+        "queues resume q",
+        "schedules reset daily",
+    ] {
+        let arguments = Vec::from_iter(line.split(' ').chain(["--yes", "--scope", ""]));
+        member.check(&arguments, 2, "--scope is empty");
+    }
+    member.check(&["schedules", "reset", "--yes"], 2, "<NAME|--all>");
+    member.check(&["queues", "list", "q", "--scope", ""], 0, "ready");
+
+    member.check(&["schedules", "reset", "--all", "--yes"], 0, "daily");
+    member.check(&["queues", "clear", "q", "--scope", "", "--allow-empty", "--yes"], 0, "jobs");
+    assert!(queue.counts().wait().unwrap().is_empty());
+}
+
+#[test]
+fn options_have_the_forms_of_the_settings() {
+    let member = Member::start("a");
+    let revision = member.store.put("k", "v").wait().unwrap().header.revision;
+    for timeout in ["60", "60\r", "60s", "1.5m", "1h30m", "1d"] {
+        member.check(&["get", "k", "--timeout", timeout], 0, "value");
+    }
+    for (timeout, cause) in [("1M", "months"), ("1.5s", "from 2s to 1d"), ("2d", "from 2s to 1d")] {
+        member.check(&["get", "k", "--timeout", timeout], 2, cause);
+    }
+    member.check(&["get", "k", "--revision", &format!(" {revision}\r")], 0, "value");
+    member.check(&["queues", "list", "q", "--state", "dead\r"], 2, r"'dead\x0d'");
+}
+
+#[test]
+fn a_mistyped_path_creates_no_files() {
+    let member = Member::start("a");
+    member.check(&["credentials", "--dir", "~/tls"], 2, "only a shell expands");
+    member.check(&["credentials", "--dir", "tls\r"], 2, r"'\r'");
+    member.check(&["backup", "saved\r"], 2, r"'\r'");
+    let names = fs::read_dir(member.root.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.count(), 2, "only the member's directory and the input exist");
+}

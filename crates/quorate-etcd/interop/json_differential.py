@@ -249,7 +249,7 @@ arguments = parser.parse_args()
 etcd = arguments.etcd or packages.etcd_3_5(arguments.cache, "etcd")
 with Cluster(etcd, 1, tls=False) as first, Cluster(arguments.server, 1, tls=False) as second:
     for cluster in first, second:
-        cluster.start({"log-level": "error"})
+        cluster.start({"log-level": "error", "cors": "*"})
     comparison = Comparison([first, second], arguments.seed)
     comparison.run(arguments.requests)
 print(", ".join(f"{name}: {count}" for name, count in sorted(comparison.outcomes.items())))

@@ -1,7 +1,9 @@
 //! `cors` and `host-whitelist`, which limit what the pages in a browser can do with the HTTP APIs.
 //!
-//! As in etcd, a request from an origin that `cors` does not allow still runs. The browser only
-//! hides the response from the page.
+//! etcd runs a request from any origin, and the browser at most hides the response. This program
+//! refuses a request with the header `Origin` unless `cors` allows it. Browsers send that header
+//! with each request that can write, and etcd's clients send none. An origin that equals the host
+//! has no exception: the member serves no page, and DNS rebinding gives a foreign page that origin.
 
 use std::sync::Arc;
 
@@ -28,14 +30,21 @@ pub(crate) struct BrowserAccess {
 
 impl BrowserAccess {
     pub(crate) fn new(values: &SettingValues) -> Self {
-        let allowed = |name| {
-            let items: Vec<String> = values.list(name).map(String::from).collect();
-            (!items.is_empty() && items.iter().all(|item| item != "*")).then_some(items)
-        };
-        Self { origins: allowed("cors"), hosts: allowed("host-whitelist") }
+        let has_star = |name| values.list(name).any(|item| item == "*");
+        let origins = Vec::from_iter(values.list("cors").map(as_sent_by_browsers));
+        let hosts = Vec::from_iter(values.list("host-whitelist").map(String::from));
+        Self {
+            origins: (!has_star("cors")).then_some(origins),
+            hosts: (!hosts.is_empty() && !has_star("host-whitelist")).then_some(hosts),
+        }
     }
 
-    /// Wraps `routes` with the checks for `cors` and `host-whitelist`.
+    /// Wraps all routes of a port, so that they refuse the origins that `cors` does not allow.
+    pub(super) fn refuse_foreign_origins(&self, routes: Router) -> Router {
+        routes.layer(from_fn_with_state(Arc::new(self.clone()), check_origin))
+    }
+
+    /// Wraps the HTTP APIs with the check for `host-whitelist`, and with the headers of CORS.
     pub(super) fn protect(&self, routes: Router, has_tls: bool) -> Router {
         // Skip the host check with TLS. The check protects against DNS rebinding, and with TLS the
         // browser detects that attack itself, because the certificate does not match the host name.
@@ -54,12 +63,32 @@ impl BrowserAccess {
         hosts.iter().any(|host| host.trim_matches(['[', ']']).eq_ignore_ascii_case(name))
     }
 
-    /// Returns the origin that may read the response.
+    /// Returns the origin that may send the request and read the response.
     fn allowed_origin(&self, request: &Request) -> Option<HeaderValue> {
         let Some(origins) = &self.origins else { return Some(HeaderValue::from_static("*")) };
         let origin = request.headers().get(ORIGIN)?;
         origins.iter().any(|allowed| origin == allowed).then(|| origin.clone())
     }
+}
+
+/// Returns an origin in lower case, and without a final slash or the default port of its scheme.
+fn as_sent_by_browsers(typed: &str) -> String {
+    let origin = typed.trim_end_matches('/').to_ascii_lowercase();
+    let default_port = if origin.starts_with("https://") { ":443" } else { ":80" };
+    origin.strip_suffix(default_port).unwrap_or(&origin).to_owned()
+}
+
+async fn check_origin(
+    State(access): State<Arc<BrowserAccess>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if request.headers().contains_key(ORIGIN) && access.allowed_origin(&request).is_none() {
+        let text =
+            "the header Origin is not in cors: add the origin there, as SCHEME://HOST:PORT\n";
+        return (StatusCode::FORBIDDEN, text).into_response();
+    }
+    next.run(request).await
 }
 
 async fn check_request(
@@ -75,7 +104,7 @@ async fn check_request(
     let is_preflight = request.method() == Method::OPTIONS;
     let mut response = if is_preflight { Response::default() } else { next.run(request).await };
     let headers = response.headers_mut();
-    if access.origins.is_some() {
+    if access.origins.as_ref().is_some_and(|origins| !origins.is_empty()) {
         headers.insert(VARY, HeaderValue::from_static("origin"));
     }
     if let Some(origin) = origin {

@@ -70,11 +70,12 @@ impl MemberRoutes {
 
     pub(super) fn of_port(&self, purpose: PortPurpose, has_tls: bool) -> Router {
         let http = || self.access.protect(self.http.clone(), has_tls);
-        match purpose {
+        let routes = match purpose {
             PortPurpose::GrpcAndHttp => self.calls.clone().merge(http()),
             PortPurpose::Grpc => self.calls.clone(),
             PortPurpose::Http => http(),
             PortPurpose::Metrics => self.monitoring.clone(),
-        }
+        };
+        self.access.refuse_foreign_origins(routes)
     }
 }

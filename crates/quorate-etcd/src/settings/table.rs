@@ -86,7 +86,7 @@ pub(crate) const SERVER: &[Setting] = &[
         default: "true",
         ..switch("enable-grpc-gateway", "serves /v3/ as JSON (default true)")
     },
-    text("cors", "*", "origins whose pages may read the responses"),
+    text("cors", "", "origins whose web pages may send requests, or * for all"),
     text("host-whitelist", "*", "names by which HTTP clients without TLS may address the member"),
     switch("enable-v2", "serves the v2 API"),
     text(

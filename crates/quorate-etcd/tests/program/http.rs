@@ -20,16 +20,54 @@ fn a_member_without_a_quorum_answers_over_http() {
 }
 
 #[tokio::test]
-async fn by_default_every_page_may_use_the_gateway() {
+async fn by_default_no_page_may_use_the_member() {
     let dir = tempfile::tempdir().unwrap();
     let member = MemberAddresses::standalone("http");
-    let _program = member.start_ready(dir.path(), "");
+    let metrics = reserve_address();
+    let flags = format!("--enable-v2 --listen-metrics-urls http://{metrics}");
+    let _program = member.start_ready(dir.path(), &flags);
+    let request = |line, headers: &str| http_request(&member.client, line, headers);
+    assert_contains(&request("PUT /v2/keys/a?value=kept", "Host: any"), &["201 Created"]);
+
+    let upgrade = "http://page\r\nConnection: Upgrade\r\nUpgrade: websocket";
+    // After DNS rebinding, the origin of a foreign page has the same name as the host.
+    for origin in ["http://page", "null", "", "http://rebound:2379", upgrade] {
+        let headers = format!("Host: rebound:2379\r\nOrigin: {origin}");
+        for line in [
+            STATUS,
+            "OPTIONS /v3/kv/put",
+            "GET /v3/watch",
+            "POST /v3beta/kv/deleterange",
+            "POST /etcdserverpb.KV/DeleteRange",
+            "GET /v2/keys/a",
+            "PUT /v2/keys/a?value=changed",
+            "POST /v2/keys/b",
+            "DELETE /v2/keys/a",
+            "GET /v2/members",
+            "GET /metrics",
+        ] {
+            let response = request(line, &headers);
+            assert_contains(&response, &["403 Forbidden", "cors"]);
+            assert!(!response.contains("access-control"), "{response}");
+        }
+        assert_contains(&http_request(&metrics, "GET /metrics", &headers), &["403 Forbidden"]);
+    }
+    assert_contains(&request("GET /v2/keys/a", "Host: any"), &[r#""value":"kept""#]);
+    assert_contains(&request(STATUS, "Host: any"), &["200 OK", r#""version":"3.6."#]);
+    assert_contains(&request("OPTIONS /", "Host: any"), &["200 OK"]);
+}
+
+#[tokio::test]
+async fn a_star_allows_every_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
+    let _program = member.start_ready(dir.path(), "--cors *");
     let allowed = "access-control-allow-origin: *";
-    let response = http_request(&member.client, STATUS, "Host: any");
+    let headers = "Host: any\r\nOrigin: http://page";
+    let response = http_request(&member.client, STATUS, headers);
     assert_contains(&response, &["200 OK", allowed, r#""version":"3.6."#]);
-    let preflight = http_request(&member.client, "OPTIONS /v3/kv/put", "Host: any");
+    let preflight = http_request(&member.client, "OPTIONS /v3/kv/put", headers);
     assert_contains(&preflight, &["200 OK", allowed, "content-length: 0"]);
-    assert_contains(&http_request(&member.client, "OPTIONS /", "Host: any"), &["200 OK"]);
 }
 
 #[tokio::test]
@@ -38,14 +76,19 @@ async fn only_the_listed_origins_and_hosts_are_allowed() {
     let member = MemberAddresses::standalone("http");
     let metrics = reserve_address();
     let flags = format!(
-        "--cors http://page:1 --host-whitelist good,::1 --listen-metrics-urls http://{metrics}"
+        "--cors http://page:1,HTTPS://Typed:443/ --host-whitelist good,::1 \
+         --listen-metrics-urls http://{metrics}"
     );
     let _program = member.start_ready(dir.path(), &flags);
     let request = |line, headers| http_request(&member.client, line, headers);
     let response = request(STATUS, "Host: good:2379\r\nOrigin: http://page:1");
     assert_contains(&response, &["200 OK", "access-control-allow-origin: http://page:1"]);
-    let response = request(STATUS, "Host: [::1]:2379\r\nOrigin: http://page:2");
-    assert!(response.contains("200 OK") && !response.contains("access-control"), "{response}");
+    let response = request(STATUS, "Host: [::1]:2379\r\nOrigin: https://typed");
+    assert_contains(&response, &["200 OK", "access-control-allow-origin: https://typed"]);
+    for origin in ["http://page:2", "http://page:10", "https://page:1", "http://typed", "null"] {
+        let headers = format!("Host: good\r\nOrigin: {origin}");
+        assert_contains(&http_request(&member.client, STATUS, &headers), &["403 Forbidden"]);
+    }
 
     let as_grpc = "Host: bad\r\nContent-Type: application/grpc";
     for (line, headers) in [(STATUS, "Host: bad"), (STATUS, as_grpc), ("GET /health", "A: b")] {

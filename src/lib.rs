@@ -281,6 +281,8 @@ mod transport;
 pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store, StoreLimits};
 pub use base::format::{Format, FormatRange};
 pub use base::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term, WatchId};
+#[doc(hidden)]
+pub use base::label_value::label_value;
 pub use base::status::{
     CheckStatus, DiskStatus, RaftRole, RaftStatus, Status, StoreStatus, TrafficStatus,
 };

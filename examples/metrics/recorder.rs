@@ -80,7 +80,11 @@ impl TextRecorder {
         new: impl FnOnce() -> MetricValue,
         get: impl FnOnce(&MetricValue) -> Option<T>,
     ) -> Option<T> {
-        let labels = key.labels().map(|label| format!("{}={:?}", label.key(), label.value()));
+        // The text format has only these three escapes.
+        let escape =
+            |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let labels =
+            key.labels().map(|label| format!("{}=\"{}\"", label.key(), escape(label.value())));
         let labels = labels.collect::<Vec<_>>().join(",");
         let mut metrics = self.0.lock();
         let values = metrics.values.entry(key.name().to_owned()).or_default();

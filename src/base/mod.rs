@@ -14,6 +14,7 @@ pub mod duration_histogram;
 pub mod entry;
 pub mod format;
 pub mod ids;
+pub mod label_value;
 pub mod latch;
 pub mod lock_record;
 pub mod log_limit;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::alarm::{Alarm, AlarmKind};
+use super::label_value::label_value;
 use super::lock_record::LockRecord;
 use super::poll_records::PollRecords;
 use super::sync::Mutex;
@@ -72,7 +73,7 @@ pub struct RoleCounts {
 impl RoleRecords {
     /// Returns the record of a role, and creates it if needed.
     pub fn get(&self, kind: &'static str, name: &[u8], directory: &[u8]) -> Arc<RoleRecord> {
-        let mut name = shorten(name).escape_ascii().to_string();
+        let mut name = label_value(shorten(name));
         let mut directory = shorten(directory).to_vec();
         let mut kinds = self.loops.lock();
         let records = kinds.entry(kind).or_default();

@@ -18,6 +18,7 @@ use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::duration_histogram::DurationHistogram;
 use crate::base::ids::ClusterId;
+use crate::base::label_value::label_value;
 use crate::base::role_metrics::{GaugeShares, GaugeValues, RoleMetrics, publish_histogram};
 use crate::base::status::{RaftRole, Status};
 use crate::base::time::Instant;
@@ -216,7 +217,8 @@ impl<'a> MetricsPublisher<'a> {
             // A recorder never forgets a series, so none may have the label of an unknown cluster.
             let has_cluster = input.status.cluster.is_known();
             metrics::describe_gauge!(HAS_CLUSTER, HAS_CLUSTER_DESCRIPTION);
-            let gauge = metrics::gauge!(HAS_CLUSTER, "member" => input.status.name.clone());
+            let gauge =
+                metrics::gauge!(HAS_CLUSTER, "member" => label_value(input.status.name.as_bytes()));
             gauge.set(f64::from(has_cluster));
             if !has_cluster {
                 return;
@@ -311,7 +313,10 @@ fn publish_alarms(recorder: &dyn Recorder, labels: &[Label], alarms: &[Alarm]) {
 }
 
 fn labels(cluster: ClusterId, member: &str) -> Vec<Label> {
-    vec![Label::new("cluster", cluster.to_string()), Label::new("member", member.to_owned())]
+    vec![
+        Label::new("cluster", cluster.to_string()),
+        Label::new("member", label_value(member.as_bytes())),
+    ]
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]

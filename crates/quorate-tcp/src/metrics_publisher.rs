@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Key, Label, Level, Metadata, NoopRecorder, Recorder};
-use quorate::{ClusterId, Lane};
+use quorate::{ClusterId, Lane, label_value};
 
 use crate::clients::ClientPort;
 use crate::counters::{Counters, LaneCounters};
@@ -80,7 +80,8 @@ pub(crate) fn publish_expiry(file: &Path, not_after: u64, now: u64) {
     let seconds = |time| Duration::from_secs(time).as_secs_f64();
     let publish = || {
         metrics::describe_gauge!(EXPIRY.name, EXPIRY.description);
-        let gauge = metrics::gauge!(EXPIRY.name, "file" => file.display().to_string());
+        let file = label_value(file.as_os_str().as_encoded_bytes());
+        let gauge = metrics::gauge!(EXPIRY.name, "file" => file);
         gauge.set(seconds(not_after) - seconds(now));
     };
     // The recorder belongs to the application, and its panic must not end the calling task.
@@ -141,7 +142,7 @@ impl MetricsPublisher {
     }
 
     fn labels(&self) -> Vec<Label> {
-        let member = self.endpoint.name.clone();
+        let member = label_value(self.endpoint.name.as_bytes());
         vec![Label::new("cluster", self.cluster.to_string()), Label::new("member", member)]
     }
 
@@ -168,7 +169,8 @@ impl MetricsPublisher {
             let mut connections = 0;
             for ((peer, _), counters) in current.iter().filter(|((_, other), _)| *other == lane) {
                 connections += counters.connections.load(Ordering::Relaxed);
-                let labels = [&*labels, &[Label::new("peer", peer.clone())]].concat();
+                let labels =
+                    [&*labels, &[Label::new("peer", label_value(peer.as_bytes()))]].concat();
                 for LaneCounter { metric, value } in LANE_COUNTERS {
                     count(metric, labels.clone(), value(counters));
                 }
@@ -244,7 +246,7 @@ impl ClientMetricsPublisher {
     fn labels(&self) -> Vec<Label> {
         vec![
             Label::new("cluster", self.cluster.to_string()),
-            Label::new("member", self.port.member.clone()),
+            Label::new("member", label_value(self.port.member.as_bytes())),
             Label::new("port", self.port.address.port().to_string()),
         ]
     }
@@ -320,6 +322,23 @@ mod tests {
         for (cluster, value) in [(7, 0), (8, 1)] {
             let labels = format!(r#"cluster="{cluster}",member="m1",lane="bulk""#);
             assert!(text.contains(&format!("_connections{{{labels}}} {value}\n")), "{text}");
+        }
+    }
+
+    #[test]
+    fn distinct_peers_and_files_have_distinct_series() {
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        let _installed = metrics::set_default_local_recorder(&recorder);
+        let endpoint = Arc::new(crate::tests::endpoint(NodeId::new(1)));
+        for name in [r"a\b", r"a\\b"] {
+            endpoint.counters.lane(name, Lane::Bulk);
+            publish_expiry(Path::new(name), 0, 0);
+        }
+        drop(MetricsPublisher::new(endpoint));
+        let page = recorder.handle().render();
+        for metric in [SENT, EXPIRY] {
+            let lines = page.lines().filter(|line| line.starts_with(metric.name));
+            assert_eq!(lines.collect::<std::collections::BTreeSet<_>>().len(), 2, "{page}");
         }
     }
 

@@ -3,6 +3,7 @@
 use metrics::{Key, Label, Recorder};
 
 use super::{METADATA, publish_histogram, to_f64};
+use crate::base::label_value::label_value;
 use crate::node::driver::queue_samples::{AttemptCounts, MAX_NAMED_QUEUES, QueueSamples};
 use crate::state_machine::queue::{JobState, QueueCounts};
 use crate::state_machine::reserved::ReservedKey;
@@ -56,11 +57,7 @@ struct QueueSeries<'a> {
 
 impl<'a> QueueSeries<'a> {
     fn new(recorder: &'a dyn Recorder, labels: &[Label], scope: &[u8], name: &[u8]) -> Self {
-        // A lossy conversion would give scopes with binary ids the same label.
-        let text = |bytes: &[u8]| {
-            str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
-        };
-        let own = [Label::new("scope", text(scope)), Label::new("queue", text(name))];
+        let own = [Label::new("scope", label_value(scope)), Label::new("queue", label_value(name))];
         Self { recorder, labels: [labels, &own].concat() }
     }
 

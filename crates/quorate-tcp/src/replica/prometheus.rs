@@ -65,3 +65,50 @@ fn install() -> Result<PrometheusHandle> {
     })?;
     Ok(installed.insert(handle).clone())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use quorate::LocalCluster;
+
+    use super::*;
+    use crate::test_kit::eventually;
+
+    /// Names that are the same to an exporter which takes some backslashes for escapes.
+    const NAMES: [&[u8]; 9] =
+        [br"a\b", br"a\\b", b"a\"b", br#"a\"b"#, b"a\nb", br"a\nb", b"a\\\nb", b"a\xff", br"a\xff"];
+
+    #[tokio::test]
+    async fn distinct_names_have_distinct_series() {
+        let recorder = install().unwrap();
+        let cluster = LocalCluster::open(1).await.unwrap();
+        let store = cluster.store(0).unwrap();
+        let mut roles = Vec::new();
+        for name in NAMES {
+            store.queue(name).pause().await.unwrap();
+            store.scoped(name).queue("q").pause().await.unwrap();
+            let election = store.election(name);
+            let lead = async move {
+                election.lead("", async |_| std::future::pending::<Result<()>>().await).await
+            };
+            roles.push(ScopedTask::spawn(&Handle::current(), async move { drop(lead.await) }));
+        }
+        let id = cluster.node(0).unwrap().status().cluster;
+        let check = move || {
+            for (metric, count) in [("queue_paused", 2 * NAMES.len()), ("roles_held", NAMES.len())]
+            {
+                let start = format!("quorate_{metric}{{cluster=\"{id}\"");
+                let series = eventually(|| {
+                    let page = recorder.render();
+                    let lines = page.lines().filter(|line| line.starts_with(&start));
+                    let series = lines.filter_map(|line| line.strip_suffix(" 1"));
+                    let series = Vec::from_iter(series.map(str::to_owned));
+                    if series.len() == count { Ok(series) } else { Err(format!("{series:#?}")) }
+                });
+                assert_eq!(BTreeSet::from_iter(&series).len(), count, "{series:#?}");
+            }
+        };
+        tokio::task::spawn_blocking(check).await.unwrap();
+    }
+}

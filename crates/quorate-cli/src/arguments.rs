@@ -111,7 +111,7 @@ fn file_commands() -> [Command; 3] {
     })
 }
 
-fn cluster_commands() -> [Command; 12] {
+fn cluster_commands() -> [Command; 13] {
     let value = Arg::new("value").value_name("VALUE").allow_negative_numbers(true);
     // In a script, the standard input can be anything, such as a list that the script is reading.
     let source = ArgGroup::new("source").args(["value", "stdin"]).required(true);
@@ -140,6 +140,7 @@ fn cluster_commands() -> [Command; 12] {
             .arg(backup.value_parser(value_parser!(PathBuf)))
             .arg(number("above-revision", "Makes all new revisions and fencing tokens exceed N")),
         Command::new("clients").about("Lists the clients that are connected to each endpoint"),
+        Command::new("dashboard").about("Prints the secret address of each endpoint's dashboard"),
         Command::new("groups").about("Lists the members of each group, with their values"),
         queues(),
         schedules(),

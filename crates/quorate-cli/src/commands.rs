@@ -14,7 +14,9 @@ use quorate::{Bytes, Index, KeyRange, Revision};
 
 use crate::cluster::Cluster;
 use crate::output::{Output, SearchedKeys};
-use crate::{arguments, backup, changes, credentials, members, queues, rows, unlock, values};
+use crate::{
+    arguments, backup, changes, credentials, dashboard, members, queues, rows, unlock, values,
+};
 
 /// The names of the command-line arguments that select a data directory or a backup to read.
 #[derive(Clone, Copy)]
@@ -89,6 +91,7 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
         "bootstrap" => members::bootstrap(&cluster()?, arguments, out)?,
         "schedules" => return changes::schedules(&cluster()?, arguments, out),
         "clients" => return members::clients(&cluster()?, out),
+        "dashboard" => return dashboard::run(&cluster()?, arguments, out),
         "groups" => {
             let groups = overview(&cluster()?, out)?.groups;
             out.rows(groups.iter().flat_map(rows::group_members));

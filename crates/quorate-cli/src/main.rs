@@ -11,6 +11,7 @@ mod changes;
 mod cluster;
 mod commands;
 mod credentials;
+mod dashboard;
 mod members;
 mod output;
 mod queues;

@@ -220,6 +220,10 @@ pub(crate) fn client(member: &str, client: &ClientSummary) -> Row {
     ]
 }
 
+pub(crate) fn dashboard(member: &str, url: &str) -> Row {
+    vec![("member", bytes(&member)), ("url", text(&url))]
+}
+
 /// Returns a row for each worker, and one for the shards without an owner.
 pub(crate) fn shards(set: &ShardsSummary) -> Vec<Row> {
     let row = |worker, shards: &[u64]| {

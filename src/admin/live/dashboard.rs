@@ -25,6 +25,13 @@ impl Monitor {
     /// [`Admin::dashboard_url`](super::Admin::dashboard_url) returns that URL until the caller
     /// drops it.
     ///
+    /// ```no_run
+    /// # fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// let _url = node.monitor().publish_dashboard(&|secret| format!("http://[::1]/{secret}"))?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// [`Io`](ErrorKind::Io) if the system has no random numbers.

@@ -58,6 +58,12 @@ pub struct QueueSummary {
 
 impl QueueSummary {
     /// Returns the arguments with which the CLI selects this queue, quoted for a shell.
+    ///
+    /// ```no_run
+    /// # fn example(queue: quorate::admin::QueueSummary) {
+    /// println!("quorate queues list {}", queue.cli_arguments());
+    /// # }
+    /// ```
     #[doc(hidden)]
     pub fn cli_arguments(&self) -> String {
         // A summary has lost the bytes of a name that is not UTF-8.

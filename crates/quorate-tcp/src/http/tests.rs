@@ -48,6 +48,7 @@ fn json(http: &HttpListener) -> String {
     check(http.dashboard_addr(), &format!("{}.json", page(http)), 200)
 }
 
+/// ALM-29
 #[test]
 fn the_dashboard_answers_only_with_its_secret() {
     let (_dir, _node, http) = open();
@@ -62,6 +63,7 @@ fn the_dashboard_answers_only_with_its_secret() {
     check(http.probes_addr(), "/live", 200);
 }
 
+/// ALM-29
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test changes the file, as an operator does")]
 fn the_secret_lasts_until_its_private_file_is_removed_or_corrupt() {

@@ -64,7 +64,7 @@ pub struct ReplicaSettings {
     /// The local address of `/live` and `/ready`.
     #[serde(default, deserialize_with = "deserialize_address")]
     pub listen_probes: Option<SocketAddr>,
-    /// The local address of the dashboard, which has no login.
+    /// The local address of the dashboard, whose URL contains a secret.
     #[serde(default, deserialize_with = "deserialize_address")]
     pub listen_dashboard: Option<SocketAddr>,
     /// Whether to serve `/metrics` for Prometheus on the port of the probes, which has no login.

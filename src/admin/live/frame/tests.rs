@@ -17,7 +17,7 @@ use crate::base::ids::{ClusterId, Index, LeaseId, Term};
 use crate::base::members::{MemberRole, MemberState};
 use crate::coordination::Contender;
 use crate::mvcc::KeyRange;
-use crate::mvcc::tests::fixtures::{assert_fixture, encoded};
+use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, encoded};
 use crate::state_machine::BackupVersion;
 
 const REVISION: Revision = Revision::new(300);
@@ -45,6 +45,7 @@ fn assert_complete_fixture<T: Encode>(name: &str, samples: &[T], added: &[T]) {
         assert!(is_unknown || frames.iter().any(|frame| frame[0] == tag), "no sample of {tag}");
     }
     assert_fixture(name, &frames[..samples.len()]);
+    assert_fixture_of(Format::SECOND, name, &frames[samples.len()..]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! One replica in dev mode.
+//! One replica in dev mode, and the secret of the dashboard in both modes.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -79,4 +79,28 @@ fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
     for path in ["/", "/overview.json", "/guess/overview.json"] {
         assert!(get(address, path).contains(" 403 "), "{path}");
     }
+}
+
+/// ALM-29
+#[test]
+fn only_the_log_and_an_operator_get_the_lasting_address_of_a_dashboard() {
+    let mut service = Service::new();
+    let mut start = || {
+        let command = service.replica(0, "members.pem");
+        let line = service.processes.start("a", command).wait_for("the replica is listening");
+        let (_, url) = line.split_once("http://").unwrap();
+        let (address, path) = url.split_whitespace().next().unwrap().split_once('/').unwrap();
+        assert!(get(address, "/overview.json").contains(" 403 "));
+        assert!(get(address, &format!("/{path}.json")).contains(r#""name":"a""#));
+
+        // The other two endpoints do not answer, and the cluster is not bootstrapped.
+        let row = format!(r#"{{"member":"a","url":"http://{address}/{path}"}}"#);
+        service.check("dashboard --json", 1, &row);
+        service.check("dashboard --json --node a", 0, &row);
+        let (code, text) = run(service.program("dashboard --credentials credentials/worker.pem"));
+        assert!(code == 3 && text.contains("`administration`") && !text.contains(path), "{text}");
+        service.processes.kill("a");
+        path.to_owned()
+    };
+    assert_eq!(start(), start());
 }

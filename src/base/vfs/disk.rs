@@ -17,6 +17,9 @@ const TRUNCATE_STEP_BYTES: u64 = 8 << 20;
 
 /// The file system of the operating system.
 ///
+/// On Unix, it neither truncates a file that has other hard links, nor opens one for writing: it
+/// writes to a copy. So a node that starts after `cp -al` leaves the linked files as they are.
+///
 /// ```
 /// # fn main() -> std::io::Result<()> {
 /// use quorate::{Disk, Vfs};
@@ -96,7 +99,11 @@ impl Vfs for Disk {
             OpenMode::Write => options.write(true),
             OpenMode::Create => options.write(true).create_new(true),
         };
-        Ok(Box::new(DiskFile(options.open(path)?)))
+        let mut file = options.open(path)?;
+        if mode == OpenMode::Write && link_count(&file)? > 1 {
+            file = replace_with_copy(file, path)?;
+        }
+        Ok(Box::new(DiskFile(file)))
     }
 
     /// Opens the file, and on Linux turns off reading ahead.
@@ -144,7 +151,7 @@ impl Vfs for Disk {
     /// A journaling file system delays other syncs while it frees blocks: with a file of 400 MB, a
     /// sync of another file took up to 20 ms. The name is removed first, so that no reader opens a
     /// partly truncated file. On Windows, an open file may keep its name, so this removes the file
-    /// in one step.
+    /// in one step. A file that has another name keeps its content.
     fn discard(&self, path: &Path) -> io::Result<()> {
         // Do not truncate a file that may be mapped: reading the mapping would kill the process.
         if cfg!(windows) || self.maps_sealed_files {
@@ -153,6 +160,10 @@ impl Vfs for Disk {
         let file = OpenOptions::new().write(true).open(path)?;
         fs::remove_file(path)?;
         self.sync_dir(parent_dir(path))?;
+        // Count the names after the removal, because a file without a name cannot get a new one.
+        if link_count(&file)? > 0 {
+            return Ok(());
+        }
         let mut left = file.metadata()?.len();
         while left > 0 {
             left = left.saturating_sub(TRUNCATE_STEP_BYTES);
@@ -182,6 +193,39 @@ impl Vfs for Disk {
         file.try_lock_shared()?;
         Ok(Box::new(LockedFile(file)))
     }
+}
+
+/// Gives the name `path` to a durable copy of `original`, and returns the copy.
+fn replace_with_copy(mut original: File, path: &Path) -> io::Result<File> {
+    // Open the directory first, so that a lack of descriptors cannot leave the new name unsynced.
+    let dir = open_dir(parent_dir(path))?;
+    // After a crash, the next start of the node removes the files with this suffix.
+    let mut temp = path.as_os_str().to_owned();
+    temp.push(".tmp");
+    let mut copy = private_open_options().read(true).write(true).create_new(true).open(&temp)?;
+    let replaced = io::copy(&mut original, &mut copy)
+        .and_then(|_| copy.sync_data())
+        .and_then(|()| fs::rename(&temp, path));
+    if replaced.is_err() {
+        // If the removal fails too, the first error is the one to report.
+        let _ = fs::remove_file(&temp);
+    }
+    replaced?;
+    dir.sync_all()?;
+    Ok(copy)
+}
+
+/// Returns the number of names that a file has.
+#[cfg(unix)]
+fn link_count(file: &File) -> io::Result<u64> {
+    Ok(std::os::unix::fs::MetadataExt::nlink(&file.metadata()?))
+}
+
+/// Returns 1, because the standard library cannot count the names of a file on Windows.
+#[cfg(not(unix))]
+#[expect(clippy::unnecessary_wraps, reason = "the call can fail on Unix")]
+fn link_count(_: &File) -> io::Result<u64> {
+    Ok(1)
 }
 
 /// A locked file, which is unlocked when it is dropped.

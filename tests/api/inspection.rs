@@ -163,7 +163,7 @@ fn a_corrupt_snapshot_counts_as_corruption_after_the_open() {
 }
 
 #[test]
-fn a_rescue_has_an_uncommitted_write_only_on_request() {
+fn a_rescue_has_a_write_whose_outcome_is_unknown() {
     let (_cluster, dir) = cut_off_leader(
         |store| {
             store.put("committed", "1").wait().unwrap();
@@ -179,14 +179,12 @@ fn a_rescue_has_an_uncommitted_write_only_on_request() {
     let last = last.unwrap();
     assert!(!last.is_committed && last.description.contains("uncommitted"), "{last:?}");
 
-    for is_wanted in [false, true] {
-        let state = InspectOptions::new().uncommitted(is_wanted).open(&dir).unwrap().state();
-        let backup = dir.with_file_name(format!("backup-{is_wanted}"));
-        state.unwrap().write_backup(fs::File::create_new(&backup).unwrap()).unwrap();
-        let restored = open_restored(1, &backup);
-        assert!(value(&restored.store_at(0), "committed").is_some());
-        assert_eq!(value(&restored.store_at(0), "uncommitted").is_some(), is_wanted);
-    }
+    let state = Inspector::open(&dir).unwrap().state().unwrap();
+    let backup = dir.with_file_name("backup");
+    state.write_backup(fs::File::create_new(&backup).unwrap()).unwrap();
+    let restored = open_restored(1, &backup);
+    assert!(value(&restored.store_at(0), "committed").is_some());
+    assert!(value(&restored.store_at(0), "uncommitted").is_some());
 }
 
 #[test]
@@ -202,7 +200,7 @@ fn a_lock_is_held_until_the_last_step_of_its_deletion() {
         }
     };
     let (_cluster, dir) = cut_off_leader(fill, |store| store.delete("key/".."uncommitted"));
-    let state = InspectOptions::new().uncommitted(true).open(dir).unwrap().state().unwrap();
+    let state = Inspector::open(dir).unwrap().state().unwrap();
     let status = state.status();
     assert_eq!(
         status.state.as_ref().unwrap().applied,
@@ -268,7 +266,7 @@ fn a_torn_write_is_not_corruption() {
     bytes[(start + 10_000).next_multiple_of(4096)..].fill(0);
     fs::write(&segment, bytes).unwrap();
 
-    let inspector = InspectOptions::new().uncommitted(true).open(cluster.dir(0)).unwrap();
+    let inspector = Inspector::open(cluster.dir(0)).unwrap();
     assert_eq!(corruption(&inspector), []);
     assert_eq!(keys(&inspector.state().unwrap()), ["whole"]);
 }
@@ -330,4 +328,79 @@ fn files_are_readable_after_a_crash_while_they_are_set_aside() {
     let inspector = Inspector::open(&dir).unwrap();
     assert_eq!(corruption(&inspector), []);
     assert_eq!(keys(&inspector.state().unwrap()), ["key"]);
+}
+
+/// Copies the directory of member 0 as `cp -al` does. Returns each new file with its content.
+#[cfg(unix)]
+fn link_files(cluster: &LocalCluster) -> Vec<(PathBuf, Vec<u8>)> {
+    let mut linked = Vec::new();
+    for folder in ["", "wal", "snap"] {
+        let copy = cluster.path("copy").join(folder);
+        fs::create_dir(&copy).unwrap();
+        for entry in fs::read_dir(cluster.dir(0).join(folder)).unwrap().map(Result::unwrap) {
+            if entry.path().is_file() {
+                let link = copy.join(entry.file_name());
+                fs::hard_link(entry.path(), &link).unwrap();
+                linked.push((link, fs::read(entry.path()).unwrap()));
+            }
+        }
+    }
+    linked
+}
+
+/// The member seals its last segment, and reuses the released segments.
+#[cfg(unix)]
+#[test]
+fn a_member_changes_no_file_of_a_copy_with_hard_links() {
+    let cluster = open_with(1, |_, config| config.segment_bytes(64 << 10).snapshot_count(5));
+    let has_linked_files = |linked: &[(PathBuf, Vec<u8>)]| {
+        let mut paths = linked.iter().map(|(path, _)| path);
+        paths.any(|path| {
+            let original = cluster.dir(0).join(path.strip_prefix(cluster.path("copy")).unwrap());
+            let kind = path.extension().unwrap_or_default();
+            (kind == "wal" || kind == "snapshot") && original.exists()
+        })
+    };
+    let write = |key: &str| drop(cluster.store_at(0).put(key, vec![7; 20_000]).wait().unwrap());
+    cluster.wait_until("a snapshot", || {
+        write("before");
+        cluster.at(0).status().disk.snapshot_index.get() > 20
+    });
+    cluster.stop(0).wait().unwrap();
+    let linked = link_files(&cluster);
+
+    cluster.start(0).wait().unwrap();
+    cluster.wait_until("the member has replaced its files", || {
+        write("after");
+        !has_linked_files(&linked)
+    });
+    (0..20).for_each(|_| write("after"));
+    cluster.stop(0).wait().unwrap();
+
+    let changed = linked.iter().filter(|(path, content)| fs::read(path).unwrap() != *content);
+    assert_eq!(Vec::from_iter(changed.map(|(path, _)| path)), [] as [&PathBuf; 0]);
+    for (dir, expected) in
+        [(cluster.path("copy"), &["before"][..]), (cluster.dir(0), &["after", "before"])]
+    {
+        let inspector = Inspector::open(dir).unwrap();
+        assert_eq!(corruption(&inspector), []);
+        assert_eq!(keys(&inspector.state().unwrap()), expected);
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn a_discarded_file_keeps_its_content_under_another_name() {
+    use quorate::{Disk, Vfs};
+
+    let dir = tempfile::tempdir().unwrap();
+    let [copy, hard, soft] = ["copy", "hard", "soft"].map(|name| dir.path().join(name));
+    fs::write(&copy, "a snapshot").unwrap();
+    fs::hard_link(&copy, &hard).unwrap();
+    std::os::unix::fs::symlink(&copy, &soft).unwrap();
+    for link in [hard, soft] {
+        Disk::new().discard(&link).unwrap();
+        assert!(!link.exists());
+        assert_eq!(fs::read_to_string(&copy).unwrap(), "a snapshot");
+    }
 }

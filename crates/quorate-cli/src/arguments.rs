@@ -253,8 +253,8 @@ fn reads_files(name: &'static str, about: &'static str) -> Command {
 
 fn reads_state(name: &'static str, about: &'static str) -> Command {
     reads_files(name, about).args([
-        flag("uncommitted", "Also applies the log entries that may not be committed")
-            .requires("path"),
+        // Scripts for an emergency pass this flag, and must not fail because of it.
+        flag("uncommitted", "Has no effect").hide(true),
         flag("salvage", "Uses what is readable of a corrupt directory").requires("path"),
     ])
 }

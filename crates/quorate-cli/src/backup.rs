@@ -36,7 +36,7 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         // Do not keep the loaded state beyond this block, because verifying the backup needs the
         // same amount of memory again.
         let state = commands::load(arguments, commands::INPUT, out)?;
-        ends_early = Some(commands::early_end(arguments, state.status()).is_some());
+        ends_early = Some(commands::early_end(state.status()).is_some());
         state.write_backup(file.as_file()).map(Some).map_err(anyhow::Error::from)
     } else {
         Cluster::new(arguments)?.on_node(out, |_, node| {

@@ -185,10 +185,7 @@ fn open(
     out: &Output,
 ) -> Result<Inspector> {
     let is_set = |flag| matches!(arguments.try_get_one::<bool>(flag), Ok(Some(true)));
-    let mut options = InspectOptions::new()
-        .progress(out.progress())
-        .uncommitted(is_set("uncommitted"))
-        .salvage(is_set("salvage"));
+    let mut options = InspectOptions::new().progress(out.progress()).salvage(is_set("salvage"));
     if let Some(dir) = arguments.get_one::<PathBuf>(wal_dir) {
         options = options.wal_dir(dir);
     }
@@ -225,7 +222,7 @@ pub(crate) fn load(
     for corruption in &status.corruption {
         out.note(format_args!("warning: {corruption}"));
     }
-    if let Some(end) = early_end(arguments, status) {
+    if let Some(end) = early_end(status) {
         out.note(format_args!("warning: the state of {path} ends at {end}"));
     }
     let directory = status.directory.as_ref();
@@ -236,16 +233,12 @@ pub(crate) fn load(
 }
 
 /// Says where and why a loaded state ends, if it may lack writes that its directory has logged.
-pub(crate) fn early_end(arguments: &ArgMatches, status: &StoredStatus) -> Option<String> {
+pub(crate) fn early_end(status: &StoredStatus) -> Option<String> {
     let directory = status.directory.as_ref()?;
     let applied = status.state.as_ref()?.applied;
     let last = directory.last_index;
-    if applied < directory.committed {
+    if applied < last {
         Some(format!("log entry {applied} of {last}, because of the corruption"))
-    } else if applied < last && !arguments.get_flag("uncommitted") {
-        Some(format!(
-            "log entry {applied} of {last}, so it may lack acknowledged writes: add --uncommitted"
-        ))
     } else if directory.is_log_cut || applied > last {
         Some(format!("log entry {applied}: later entries may be lost"))
     } else {

@@ -130,7 +130,7 @@ fn options_select_the_log_the_revision_and_the_keys() {
 }
 
 #[test]
-fn a_backup_says_if_it_leaves_out_uncommitted_entries() {
+fn a_directory_is_read_up_to_its_last_entry() {
     // The Raft leader must not step down before it has appended the entry.
     let cluster = LocalCluster::open_with(2, |config| config.election_timeout(MINUTE / 3));
     let cluster = cluster.wait().unwrap();
@@ -149,8 +149,9 @@ fn a_backup_says_if_it_leaves_out_uncommitted_entries() {
     let temporary = tempfile::tempdir().unwrap();
     let root = temporary.path();
     fs::rename(cluster.dir(leader), root.join("a")).unwrap();
-    check(root, "get a late", 1, "may lack acknowledged writes: add --uncommitted");
-    check(root, "backup a c --json", 0, r#""ends_early":true"#);
+    check(root, "get a late", 0, "UUUU");
+    check(root, "backup a c --json", 0, r#""ends_early":false"#);
+    check(root, "get c late", 0, "UUUU");
     check(root, "backup a d --json --uncommitted", 0, r#""ends_early":false"#);
     check(root, "get d late", 0, "UUUU");
 }

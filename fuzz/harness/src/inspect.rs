@@ -25,7 +25,7 @@ pub(super) fn inspect_all(original: &MemoryDisk) {
     let mut is_verified = false;
     for path in disk::snapshots(original).into_iter().chain(["data".into()]) {
         let options = InspectOptions::new().vfs(Arc::new(copy.clone())).salvage(true);
-        let Ok(inspector) = options.uncommitted(true).open(&path) else { continue };
+        let Ok(inspector) = options.open(&path) else { continue };
         let mut places = 0;
         let verified = inspector.verify(|_| places += 1);
         is_verified |= path == Path::new("data") && verified.is_ok() && places == 0;

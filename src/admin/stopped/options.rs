@@ -22,7 +22,7 @@ type ProgressCallback = Arc<dyn Fn(InspectProgress) + Send + Sync>;
 /// # fn example() -> quorate::Result<()> {
 /// use quorate::inspect::InspectOptions;
 ///
-/// let inspector = InspectOptions::new().wal_dir("/fast/log").uncommitted(true).open("data")?;
+/// let inspector = InspectOptions::new().wal_dir("/fast/log").salvage(true).open("data")?;
 /// # Ok(())
 /// # }
 /// ```
@@ -31,7 +31,6 @@ type ProgressCallback = Arc<dyn Fn(InspectProgress) + Send + Sync>;
 pub struct InspectOptions {
     wal_dir: Option<PathBuf>,
     aside: Option<ClusterId>,
-    pub(super) applies_uncommitted: bool,
     pub(super) salvages: bool,
     vfs: Option<Arc<dyn Vfs>>,
     progress: Option<ProgressCallback>,
@@ -64,13 +63,6 @@ impl InspectOptions {
     /// files.
     pub fn aside(self, cluster: ClusterId) -> Self {
         Self { aside: Some(cluster), ..self }
-    }
-
-    /// Sets whether the state includes the log entries that may not be committed. Default: false.
-    ///
-    /// Without them, it can lack acknowledged writes. With them, it can have writes that failed.
-    pub fn uncommitted(self, applies_uncommitted: bool) -> Self {
-        Self { applies_uncommitted, ..self }
     }
 
     /// Sets whether to use the readable parts of a corrupt directory. Default: false.

@@ -61,11 +61,11 @@ pub(super) fn read_entries(
     Ok(())
 }
 
-/// Restores the newest intact snapshot, and applies the entries that continue it.
+/// Restores the newest intact snapshot, and applies all entries that continue it, also those that
+/// are not known to be committed.
 pub(super) fn replay(
     dirs: &StoppedDirs,
     runs: &[LogRun],
-    applies_uncommitted: bool,
     sink: &mut CorruptionSink<'_>,
 ) -> Result<ReplayedState> {
     let mut recovery = restore_newest_snapshot(dirs, runs, sink)?;
@@ -73,7 +73,7 @@ pub(super) fn replay(
     recovery.value_budget = u64::MAX;
     let mut committed = recovery.machine.applied().0;
     let mut lost_value = None;
-    for run in runs {
+    for (number, run) in runs.iter().enumerate() {
         let (index, term) = recovery.machine.applied();
         if !run.continues(LogPosition { index, term }) {
             continue;
@@ -89,7 +89,11 @@ pub(super) fn replay(
             if is_committed {
                 committed = committed.max(entry.index);
             }
-            if result.is_err() || lost_value.is_some() || !(is_committed || applies_uncommitted) {
+            // A later part of a corrupt log can replace an entry that is not committed.
+            let (index, term) = recovery.machine.applied();
+            let is_replaced = !is_committed
+                && runs[number + 1..].iter().any(|run| run.continues(LogPosition { index, term }));
+            if result.is_err() || lost_value.is_some() || is_replaced {
                 return;
             }
             match recovery.replay(vec![entry.clone()], |_| Some(conf.clone())) {

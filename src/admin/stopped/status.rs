@@ -132,7 +132,11 @@ impl Inspector {
         Ok(StoredStatus { state: machine.as_ref().map(StateStatus::new), ..status })
     }
 
-    /// Loads the state of the backup, or the member's state after all its committed entries.
+    /// Loads the state of the backup, or the member's state after all entries of its log.
+    ///
+    /// A member records later that an entry is committed, so its last entries can be acknowledged
+    /// writes although nothing proves it. The state includes them. It can therefore also have a
+    /// write that the cluster has never committed.
     ///
     /// Like a node, it uses an older snapshot if the newest is corrupt. It holds the keys
     /// of all versions, and the values in the log after that snapshot.
@@ -188,7 +192,7 @@ impl Inspector {
 
     pub(super) fn load(&self) -> Result<LoadedState> {
         let (vfs, path) = match &self.files {
-            InspectedFiles::Directory(dirs) => return self.load_directory(dirs),
+            InspectedFiles::Directory(dirs) => return Self::load_directory(dirs),
             InspectedFiles::Backup(vfs, path) => (&**vfs, path),
         };
         let mut status = StoredStatus { file_bytes: file_bytes(vfs, path)?, ..Default::default() };
@@ -205,7 +209,7 @@ impl Inspector {
         }
     }
 
-    fn load_directory(&self, dirs: &StoppedDirs) -> Result<LoadedState> {
+    fn load_directory(dirs: &StoppedDirs) -> Result<LoadedState> {
         let vfs = &*dirs.vfs;
         let sizes = dirs.sizes()?;
         let mut corruption = Vec::new();
@@ -240,7 +244,7 @@ impl Inspector {
         if let Some(run) = last.filter(|_| gap.is_none()) {
             dirs.check_log_end(run, sink)?;
         }
-        let machine = match replay(dirs, &runs, self.options.applies_uncommitted, sink) {
+        let machine = match replay(dirs, &runs, sink) {
             Ok(replayed) => {
                 directory.committed = directory.committed.max(replayed.committed);
                 if let Some(error) = replayed.obstacle {

@@ -1,4 +1,4 @@
-//! Paused processes, silent links and a proxy that restarts.
+//! Paused and killed processes, silent links and a proxy that restarts.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -268,4 +268,25 @@ fn default_sessions_survive_a_restart_of_haproxy() {
     });
     assert!(!guard.is_lost());
     worker.keep_alive(session.lease()).wait().unwrap();
+}
+
+#[test]
+fn a_backup_of_a_killed_member_has_every_acknowledged_write_of_its_directory() {
+    let mut cluster = Deployment::start().bootstrapped();
+    cluster.check("members transfer a", 0, "");
+    for key in 1..=5 {
+        cluster.check(&format!("put {key} value"), 0, "");
+    }
+    // The Raft leader is the last, because an election would record what is committed.
+    ["c", "b", "a"].iter().for_each(|name| cluster.processes.kill(name));
+
+    let has_all_keys = |name: &&str| {
+        let mut backup = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        backup.args(["backup", "--json", "data", "rescued"]);
+        backup.current_dir(cluster.processes.dir(name));
+        let text = super::try_check(backup, 0, "").unwrap();
+        text.contains(r#""keys":5"#) && !text.contains("warning")
+    };
+    // A write is acknowledged when a majority has it.
+    assert!(["a", "b", "c"].into_iter().filter(has_all_keys).count() >= 2);
 }

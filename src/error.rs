@@ -251,6 +251,16 @@ impl Error {
         self
     }
 
+    /// Sets the underlying cause, but not its text, which may contain a stored value.
+    #[cfg(feature = "serde")]
+    pub(crate) fn with_hidden_cause(
+        mut self,
+        cause: Box<dyn std::error::Error + Send + Sync>,
+    ) -> Self {
+        self.0.cause = Some(Arc::from(cause));
+        self
+    }
+
     /// Appends a semicolon and `note` to the text. The kind and the cause do not change.
     ///
     /// ```
@@ -460,6 +470,8 @@ impl Error {
     }
 
     /// Returns the error of the codec that failed to encode or decode a value, if there is one.
+    ///
+    /// It can quote the stored value, which the text of this error never does.
     pub fn codec_error(&self) -> Option<&(dyn std::error::Error + Send + Sync + 'static)> {
         let from_codec = matches!(self.0.kind, ErrorKind::Undecodable | ErrorKind::Invalid);
         self.0.cause.as_deref().filter(|_| from_codec)

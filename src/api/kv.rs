@@ -3,16 +3,18 @@
 #[cfg(test)]
 mod tests;
 
-use std::mem;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
 
-use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
+use super::call::{Method, MethodCall, Steps, StepsLeft, SubmitContext, Submitted, impl_call};
 use super::fence::check_fence_count;
 use super::lease::effective_ttl;
 use super::response::{DeleteResponse, PutResponse};
 use super::txn::{Op, OpKind, PutOp};
+use super::write_back::{Merge, MergedValues, UnmergedPut, merge_values, wait_for_merge};
 use crate::api::Store;
 use crate::base::ids::LeaseId;
 use crate::error::{Error, ErrorKind, Result};
@@ -66,27 +68,91 @@ const MAX_STAMP_BYTES: usize = 320;
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Put {
-    pub(in crate::api) call: MethodCall<PutMethod>,
+    call: PutCall,
 }
 
 impl_call!(Put -> PutResponse);
 
-#[derive(Debug)]
-pub(crate) struct PutMethod {
-    put: PutCommand,
-    ttl: Option<Duration>,
-    if_absent: bool,
-    /// The codec's error, if the value could not be encoded. The put then fails with this error.
-    encoding_error: Option<Error>,
+/// A put, and the read that precedes it if it keeps unknown fields.
+struct PutCall {
+    write: MethodCall<PutMethod>,
+    timeout: Option<Duration>,
+    merging: Option<Box<StepsLeft<MergedValues>>>,
 }
 
-impl PutMethod {
-    pub(crate) fn new(key: Bytes, value: Bytes) -> Self {
-        Self { put: PutCommand::new(key, value), ttl: None, if_absent: false, encoding_error: None }
+impl PutCall {
+    fn method_mut(&mut self) -> &mut PutMethod {
+        self.write.method_mut()
+    }
+
+    fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = Some(timeout);
+        self.write.set_timeout(timeout);
+    }
+
+    fn wait(&mut self) -> Result<PutResponse> {
+        if self.write.method().merge.is_some() {
+            let store = self.write.store().clone();
+            wait_for_merge(&store, self.timeout, |context| self.poll_merge(context))?;
+        }
+        self.write.wait()
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<PutResponse>> {
+        ready!(self.poll_merge(context));
+        self.write.poll(context)
+    }
+
+    /// Replaces the value with the merged one. After an error, the write fails when it starts.
+    fn poll_merge(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let PutMethod { put, if_absent: false, merge: Some(merge), .. } = self.write.method()
+        else {
+            return Poll::Ready(());
+        };
+        let merging = self.merging.get_or_insert_with(|| {
+            let store = self.write.store().clone();
+            let key = put.key.clone();
+            let put = UnmergedPut { store, key, value: put.value.clone(), merge: *merge };
+            merge_values(vec![put], self.timeout)
+        });
+        let merged = ready!(merging.poll(context)).and_then(|mut values| values.remove(0));
+        self.merging = None;
+        let method = self.write.method_mut();
+        method.merge = None;
+        match merged {
+            Ok(value) => method.put.value = value,
+            Err(error) => method.encoding_error = Some(error),
+        }
+        Poll::Ready(())
     }
 }
 
+impl fmt::Debug for PutCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write.fmt(f)
+    }
+}
+
+#[derive(Debug)]
+struct PutMethod {
+    put: PutCommand,
+    ttl: Option<Duration>,
+    if_absent: bool,
+    /// Set while the value must still be merged with the stored one.
+    merge: Option<Merge>,
+    /// Why the value could not be encoded or merged. The put then fails with this error.
+    encoding_error: Option<Error>,
+}
+
 impl Put {
+    pub(super) fn new(store: &Store, key: Bytes, value: Bytes) -> Self {
+        let put = PutCommand::new(key, value);
+        let method =
+            PutMethod { put, ttl: None, if_absent: false, merge: None, encoding_error: None };
+        let write = MethodCall::new(store, method);
+        Self { call: PutCall { write, timeout: None, merging: None } }
+    }
+
     /// Returns the previous value of the key.
     pub fn prev_value(mut self) -> Self {
         self.call.method_mut().put.prev = true;
@@ -175,6 +241,13 @@ impl Put {
         self.call.method_mut().encoding_error = Some(error);
         self
     }
+
+    #[cfg(feature = "serde")]
+    pub(super) fn with_merge(mut self, merge: Option<Merge>) -> Self {
+        let method = self.call.method_mut();
+        method.merge = merge.filter(|_| method.encoding_error.is_none());
+        self
+    }
 }
 
 impl Method for PutMethod {
@@ -219,9 +292,13 @@ impl Method for PutMethod {
 
 impl From<Put> for Op {
     fn from(put: Put) -> Self {
-        Self::of_request(&put.call, |method| match &method.encoding_error {
+        Self::of_request(&put.call.write, |method| match &method.encoding_error {
             Some(error) => Err(error.clone()),
-            None => Ok(OpKind::Put(PutOp { put: method.put.clone(), if_absent: method.if_absent })),
+            None => Ok(OpKind::Put(PutOp {
+                put: method.put.clone(),
+                if_absent: method.if_absent,
+                merge: method.merge,
+            })),
         })
     }
 }
@@ -254,7 +331,7 @@ impl From<Put> for Op {
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct ExpiringPut {
-    call: MethodCall<PutMethod>,
+    call: PutCall,
 }
 
 impl_call!(ExpiringPut -> PutResponse);
@@ -453,7 +530,7 @@ pub(crate) fn write_error(what: &str, response: CommandResponse) -> Error {
                 format!("this member stopped waiting for the {what} before it was applied");
             Error::new(ErrorKind::Unavailable, message).with_unknown_outcome()
         }
-        other => Error::corrupt(format!("unexpected response to the {what}: {other:?}"))
-            .with_unknown_outcome(),
+        // The response can contain stored values, so the text omits it.
+        _ => Error::corrupt(format!("unexpected response to the {what}")).with_unknown_outcome(),
     }
 }

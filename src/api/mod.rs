@@ -62,6 +62,7 @@ pub(crate) mod txn;
 #[cfg(feature = "serde")]
 pub(crate) mod typed;
 pub(crate) mod watch;
+mod write_back;
 
 pub(crate) use self::members::changed_member;
 pub use access::Access;
@@ -81,8 +82,8 @@ pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, run_tracked};
 pub(crate) use cluster::{begin_stop, check_readiness, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{EndCause, Fence, KeyDeparture, run_fenced};
+use kv::DeleteMethod;
 pub use kv::{Delete, ExpiringPut, Put};
-use kv::{DeleteMethod, PutMethod};
 pub(crate) use lag::{check_not_lagging, wait_while_lagging};
 pub(crate) use leaderships::{is_leader, register_leadership};
 pub use lease::{Grant, TimeToLive};

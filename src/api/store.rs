@@ -9,7 +9,7 @@ use crate::api::read_query::Read;
 use crate::api::{
     Access, Attributes, CacheBuilder, CacheCall, Call, ChunkedRead, ChunksQuery, Compact,
     CompactMethod, Delete, DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead,
-    Header, KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Put, PutMethod, RangeRead,
+    Header, KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Put, RangeRead,
     RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn, Watch,
     WatchSet, keep_alive, leases, revoke,
 };
@@ -150,7 +150,7 @@ impl Store {
     /// Writes `value` under `key`: see [`Put`].
     #[doc(alias = "set")]
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Put {
-        Put { call: MethodCall::new(self, PutMethod::new(key.into_bytes(), value.into_bytes())) }
+        Put::new(self, key.into_bytes(), value.into_bytes())
     }
 
     /// Reads `key`: see [`Get`].

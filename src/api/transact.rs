@@ -211,7 +211,12 @@ where
         let mut tx = Transaction::new(&store, timeout)?;
         tx.skips_reserved = skips_reserved;
         let attempt = body.clone();
-        let result = attempt(&mut tx).await;
+        let mut result = attempt(&mut tx).await;
+        if result.is_ok()
+            && let Err(error) = tx.merge_values().await
+        {
+            result = Err(error.into());
+        }
         if result.is_err() {
             tx.rollback();
         }

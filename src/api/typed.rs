@@ -1,12 +1,19 @@
 //! Typed values: a thin layer that encodes values before writes and decodes them after reads.
 //!
 //! A typed put is an untyped put of the encoded value. A typed read decodes the response to an
-//! untyped read. Typed requests have the options of the untyped ones, and send no additional
-//! requests.
+//! untyped read. Typed requests have the options of the untyped ones.
+//!
+//! A read notices JSON fields that its type does not know (`skips.rs`), and marks the key in its
+//! backend. Only a put of a marked key costs more: it reads the key again (`api/write_back.rs`),
+//! and adds those fields to its value (`merge/`). A copy of the fields in memory would save that
+//! read, but it could be evicted or outdated when the put needs it.
 
 mod cache;
 mod finite;
+mod merge;
 mod read;
+mod redact;
+mod skips;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -29,9 +36,11 @@ use super::CacheBuilder;
 use super::kv::{Delete, Put};
 use super::read::{Get, RangeRead};
 use super::response::{GetResponse, Header, RangeResponse};
+use super::write_back::Merge;
 use crate::api::Store;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue};
+use crate::requests::partial_reads::PartialReads;
 
 /// The error type of a [`Codec`].
 pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
@@ -77,15 +86,37 @@ pub trait Codec<T>: Send + Sync + 'static {
     /// # Errors
     ///
     /// Returns an error if the bytes are not a valid value. The read then fails with
-    /// [`Undecodable`](ErrorKind::Undecodable).
+    /// [`Undecodable`](ErrorKind::Undecodable). The error of the codec could quote the value, so
+    /// only [`codec_error`](crate::Error::codec_error) returns it.
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
+
+    /// Decodes the value of a key, and tells whether the bytes contain more than the result.
+    #[doc(hidden)]
+    fn decode_stored(&self, bytes: &[u8]) -> Result<Decoded<T>, CodecError> {
+        Ok(Decoded { value: self.decode(bytes)?, is_partial: false })
+    }
+
+    /// Returns the function that keeps what a partial read has left out.
+    #[doc(hidden)]
+    fn merge(&self) -> Option<Merge> {
+        None
+    }
+}
+
+/// The result of [`Codec::decode_stored`]. Other crates cannot name it.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Decoded<T> {
+    value: T,
+    is_partial: bool,
 }
 
 /// The codec for JSON, which people and other programs can read.
 ///
 /// A number comes back with the same bits. The codec refuses a value that contains a NaN or an
 /// infinity, and any value that it could not decode again. JSON has only one `null`, so
-/// `Some(None)` and `Some(())` come back as `None`.
+/// `Some(None)` and `Some(())` come back as `None`. A value that is read and written back keeps its
+/// [unknown fields](TypedStore#unknown-fields).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Json;
 
@@ -94,12 +125,40 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
         finite::check_finite(value)?;
         let bytes = serde_json::to_vec(value)?;
         // The parser has limits that the writer lacks, such as a depth of 128.
-        serde_json::from_slice::<T>(&bytes)?;
+        skips::parse::<T>(&bytes).map_err(|error| {
+            <serde_json::Error as serde::ser::Error>::custom(redact::describe_json(&error))
+        })?;
         Ok(bytes)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
-        Ok(serde_json::from_slice(bytes)?)
+        Ok(skips::parse(bytes)?.value)
+    }
+
+    fn decode_stored(&self, bytes: &[u8]) -> Result<Decoded<T>, CodecError> {
+        let skips::Parsed { value, may_have_skipped } = skips::parse(bytes)?;
+        let is_partial = may_have_skipped
+            && serde_json::to_string(&value)
+                .map_or(true, |read| merge::has_other_fields(bytes, &read));
+        Ok(Decoded { value, is_partial })
+    }
+
+    fn merge(&self) -> Option<Merge> {
+        Some(|key, stored, new| {
+            let recode = |bytes: &[u8]| serde_json::to_string(&skips::parse::<T>(bytes)?.value);
+            merge_json(recode, key, stored, new)
+        })
+    }
+}
+
+fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> Result<Bytes> {
+    match merge::merge(recode, stored, &new) {
+        Ok(merged) => Ok(merged.map_or(new, Bytes::from)),
+        Err(refusal) => Err(Error::invalid(format!(
+            "cannot write \"{}\": {refusal}: write it with a newer type, or call replace to drop \
+             the unknown fields",
+            key.escape_ascii()
+        ))),
     }
 }
 
@@ -140,10 +199,57 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// assert_eq!(stored.value_str()?, r#"{"command":"water the plants","tries":0}"#);
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
+///
+/// # Unknown fields
+///
+/// While two versions of a program run, the older one reads values with fields that its type does
+/// not know. With [`Json`], a put after a typed read of its key keeps these fields, also nested
+/// ones. Any other put replaces the whole value, and so does [`replace`](Self::replace).
+///
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Account {
+///     balance: u64,
+/// }
+///
+/// store.put("ada", r#"{"balance":10,"frozen":true}"#).await?;
+///
+/// let accounts = store.typed::<Account>();
+/// let balance = accounts.get("ada").await?.unwrap().value.balance + 1;
+/// accounts.put("ada", Account { balance }).await?;
+/// assert_eq!(store.get("ada").await?.kv.unwrap().value(), br#"{"balance":11,"frozen":true}"#);
+///
+/// accounts.replace("ada", Account { balance }).await?;
+/// assert_eq!(store.get("ada").await?.kv.unwrap().value(), br#"{"balance":11}"#);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
+/// ```
+///
+/// - Every typed read counts, through any handle of the same node or client: a get, a range, a
+///   cache, an event, a read in a transaction, and [`decode`](Self::decode).
+/// - A field that the type knows and removes stays removed with all its contents, such as a cleared
+///   `Option` or an entry of a map. A field with an `alias` is written under its new name only.
+/// - The put fails with [`is_invalid`](Error::is_invalid) if an unknown field is inside an array
+///   that has changed, or inside an enum whose variant has changed. The error names the field. An
+///   array that has become empty counts as removed.
+/// - To drop one field at each write, declare it with `#[serde(default, skip_serializing)]` and the
+///   type [`IgnoredAny`](serde::de::IgnoredAny).
+///
+/// Once a read has found unknown fields in a key, each put of that key first reads it again, from
+/// the state of its member. The timeout applies to that read and to the write separately. The node
+/// or client marks these keys in a filter of 4 MiB, which never forgets one. After millions of such
+/// keys, it also marks a few others.
 pub struct TypedStore<T, C = Json> {
     store: Store,
-    codec: Arc<C>,
+    codec: Arc<StoreCodec<C>>,
     values: PhantomData<fn() -> T>,
+}
+
+/// The codec of a handle, and the set in which its reads mark the keys with unknown fields.
+pub(crate) struct StoreCodec<C> {
+    codec: C,
+    partial_reads: Arc<PartialReads>,
 }
 
 /// A key with its decoded value.
@@ -172,7 +278,7 @@ pub struct Typed<T> {
 /// assert!(matches!(&ports[1], Ok(port) if port.value == 8080));
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
-#[derive(Clone, Debug, serde::Serialize, thiserror::Error)]
+#[derive(Clone, serde::Serialize, thiserror::Error)]
 #[error("{error}")]
 #[non_exhaustive]
 pub struct DecodeError {
@@ -181,6 +287,13 @@ pub struct DecodeError {
     /// An error of the kind [`Undecodable`](ErrorKind::Undecodable).
     #[serde(skip)]
     pub error: Error,
+}
+
+/// The value is left out, because errors reach logs.
+impl fmt::Debug for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DecodeError").field("error", &self.error).finish_non_exhaustive()
+    }
 }
 
 /// Only the keys and their bytes are compared, because they determine the error.
@@ -224,14 +337,23 @@ impl<T> IntoIterator for TypedRangeResponse<T> {
 
 impl<T, C: Codec<T>> TypedStore<T, C> {
     pub(crate) fn new(store: Store, codec: C) -> Self {
-        Self { store, codec: Arc::new(codec), values: PhantomData }
+        let partial_reads = Arc::clone(&store.backend().caller_state().partial_reads);
+        Self { store, codec: Arc::new(StoreCodec { codec, partial_reads }), values: PhantomData }
     }
 
     /// Writes an owned or borrowed `value` under `key`: see [`Put`].
     ///
-    /// If the value cannot be encoded, the put fails with [`is_invalid`](crate::Error::is_invalid),
-    /// and nothing is written.
+    /// After a typed read of the key, the put keeps its [unknown fields](Self#unknown-fields). If
+    /// that is ambiguous, or if the value cannot be encoded, the put fails with
+    /// [`is_invalid`](crate::Error::is_invalid), and nothing is written.
     pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Put {
+        let key = key.into_bytes();
+        let merge = merge_for(self.codec(), &self.store, &key);
+        self.replace(key, value).with_merge(merge)
+    }
+
+    /// Like [`put`](Self::put), but drops the stored fields that `T` does not know.
+    pub fn replace(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Put {
         match self.encode(value.borrow()) {
             Ok(encoded) => self.store.put(key, encoded),
             Err(error) => self.store.put(key, "").with_encoding_error(error),
@@ -300,7 +422,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// # Errors
     ///
     /// [`Undecodable`](ErrorKind::Undecodable) if the codec cannot decode the value. The
-    /// error text contains the key and the revision of the value.
+    /// error text contains the key and the revision, but no part of the value.
     /// [`codec_error`](crate::Error::codec_error) returns the error of the codec.
     ///
     /// ```
@@ -313,7 +435,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn decode(&self, kv: KeyValue) -> Result<Typed<T>> {
-        decode(self.codec(), kv)
+        decode(&self.codec, kv)
     }
 
     /// Returns the untyped handle.
@@ -323,11 +445,21 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Returns the codec, for example for a [transaction](crate::txn::Transaction::typed_with).
     pub fn codec(&self) -> &C {
-        &self.codec
+        &self.codec.codec
     }
 
-    pub(crate) fn shared_codec(&self) -> Arc<C> {
+    pub(crate) fn shared_codec(&self) -> Arc<StoreCodec<C>> {
         Arc::clone(&self.codec)
+    }
+}
+
+impl<T, C: Codec<T>> Codec<T> for StoreCodec<C> {
+    fn encode(&self, value: &T) -> Result<Vec<u8>, CodecError> {
+        self.codec.encode(value)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        self.codec.decode(bytes)
     }
 }
 
@@ -342,34 +474,55 @@ pub(crate) fn decode_value<T>(
     bytes: &[u8],
     what: fmt::Arguments<'_>,
 ) -> Result<T> {
-    codec.decode(bytes).map_err(|cause| {
-        Error::new(ErrorKind::Undecodable, format!("cannot decode {what}")).because(cause)
-    })
+    codec.decode(bytes).map_err(|cause| undecodable(what, cause))
 }
 
-fn decode<T>(codec: &impl Codec<T>, kv: KeyValue) -> Result<Typed<T>> {
+fn undecodable(what: fmt::Arguments<'_>, cause: CodecError) -> Error {
+    let text = format!("cannot decode {what}: {}", redact::describe(&cause));
+    Error::new(ErrorKind::Undecodable, text).with_hidden_cause(cause)
+}
+
+/// Returns the merge for a put of `key`, if a typed read has found unknown fields in that key.
+fn merge_for<T>(codec: &impl Codec<T>, store: &Store, key: &[u8]) -> Option<Merge> {
+    let partial_reads = &store.backend().caller_state().partial_reads;
+    codec.merge().filter(|_| partial_reads.may_contain(store.scope().prefix(), key))
+}
+
+fn decode<T>(codec: &StoreCodec<impl Codec<T>>, kv: KeyValue) -> Result<Typed<T>> {
     Ok(decode_item(codec, kv)?)
 }
 
-fn decode_item<T>(codec: &impl Codec<T>, kv: KeyValue) -> Result<Typed<T>, DecodeError> {
+fn decode_item<T>(
+    codec: &StoreCodec<impl Codec<T>>,
+    kv: KeyValue,
+) -> Result<Typed<T>, DecodeError> {
     match decode_kv(codec, &kv) {
         Ok(value) => Ok(Typed { value, kv }),
         Err(error) => Err(DecodeError { kv, error }),
     }
 }
 
-fn decode_kv<T>(codec: &impl Codec<T>, kv: &KeyValue) -> Result<T> {
-    let key = kv.key().escape_ascii();
-    let revision = kv.mod_revision();
-    decode_value(codec, kv.value(), format_args!("the value of \"{key}\" at revision {revision}"))
+fn decode_kv<T>(codec: &StoreCodec<impl Codec<T>>, kv: &KeyValue) -> Result<T> {
+    let decoded = codec.codec.decode_stored(kv.value()).map_err(|cause| {
+        let key = kv.key().escape_ascii();
+        let revision = kv.mod_revision();
+        undecodable(format_args!("the value of \"{key}\" at revision {revision}"), cause)
+    })?;
+    if decoded.is_partial {
+        codec.partial_reads.insert(kv.record().key());
+    }
+    Ok(decoded.value)
 }
 
-fn decode_get<T>(codec: &impl Codec<T>, response: Result<GetResponse>) -> Result<Option<Typed<T>>> {
+fn decode_get<T>(
+    codec: &StoreCodec<impl Codec<T>>,
+    response: Result<GetResponse>,
+) -> Result<Option<Typed<T>>> {
     response?.kv.map(|kv| decode(codec, kv)).transpose()
 }
 
 fn decode_range<T>(
-    codec: &impl Codec<T>,
+    codec: &StoreCodec<impl Codec<T>>,
     response: Result<RangeResponse>,
 ) -> Result<TypedRangeResponse<T>> {
     let RangeResponse { header, kvs, more, count } = response?;

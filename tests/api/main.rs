@@ -77,6 +77,7 @@ mod stored_jobs;
 mod supervision;
 mod transactions;
 mod typed_values;
+mod unknown_fields;
 mod unnamed_members;
 mod values_on_disk;
 mod verification;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use quorate::internals::repetitions;
-use quorate::{Compare, KeyValue, Op, Store};
+use quorate::{Compare, ErrorKind, KeyValue, Op, Store};
 
 use super::cluster::value;
 use super::via::{Via, test_both};
@@ -89,4 +89,25 @@ fn reads_never_see_a_part_of_a_transaction(via: Via) {
         }
         done.store(true, Ordering::Relaxed);
     });
+}
+
+#[test]
+fn deep_nesting_is_an_error_and_overflows_no_stack() {
+    let (_cluster, store) = Via::Node.open_single();
+    let nestings: [&dyn Fn(Op) -> Op; 3] = [
+        &|inner| Op::txn().or_else(inner).into(),
+        &|inner| Op::txn().then(inner).into(),
+        &|inner| store.txn().or_else(inner).into(),
+    ];
+    for nest in nestings {
+        let nested = |depth| (0..depth).fold(Op::put("k", ""), |inner, _| nest(inner));
+        store.txn().then(nested(16)).wait().unwrap();
+        for depth in [17, 18, 19, 1_000, 1_000_000] {
+            let op = nested(depth);
+            let error = store.txn().then(op.clone()).wait().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::TooLarge);
+            assert_eq!(error.to_string(), "transactions nested too deeply (limit 16)");
+            assert!(format!("{op:?}").len() < 10_000);
+        }
+    }
 }

@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use quorate::queue::Outcome;
+use quorate::typed::{Codec, CodecError};
 use quorate::{Compare, ErrorKind, Order};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::TIMEOUT;
+use super::log_events;
 use super::via::{Via, test_both};
 
 test_both! {
@@ -169,5 +172,114 @@ async fn a_compare_and_set_of_a_hash_map_fails_only_after_another_write(
         let txn = store.txn().when(unchanged).then(maps.put("k", HashMap::<u8, u8>::new()));
         assert_eq!(txn.await?.succeeded(), succeeds);
     }
+    Ok(())
+}
+
+const SECRET: &str = "SECRET-4111";
+
+/// A codec that quotes the value, in its error or in a panic.
+struct Quoting {
+    panics: bool,
+}
+
+impl Codec<u32> for Quoting {
+    fn encode(&self, _: &u32) -> Result<Vec<u8>, CodecError> {
+        Ok(Vec::new())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u32, CodecError> {
+        let text = format!("cannot read {}", bytes.escape_ascii());
+        if self.panics {
+            std::panic::resume_unwind(Box::new(text));
+        }
+        Err(text.into())
+    }
+}
+
+/// HLP-23
+#[tokio::test]
+async fn the_payload_of_an_undecodable_job_does_not_reach_the_log() -> anyhow::Result<()> {
+    log_events::record();
+    let (_cluster, store) = Via::Node.open_single();
+    for (name, jobs) in [
+        ("secret-json", store.typed::<u32>().queue("secret-json")),
+        ("secret-error", store.typed_with(Quoting { panics: false }).queue("secret-error")),
+        ("secret-panic", store.typed_with(Quoting { panics: true }).queue("secret-panic")),
+    ] {
+        let enqueue = jobs.untyped().enqueue(format!("\"{SECRET}\""));
+        let job = enqueue.keep_outcome(Duration::from_secs(600)).await?;
+        let worker = jobs.work(async |_| anyhow::Ok(())).max_attempts(1);
+        let outcome = tokio::select! {
+            ended = worker => panic!("the worker has ended: {ended:?}"),
+            outcome = jobs.outcome(&job).timeout(TIMEOUT) => outcome?,
+        };
+        let Outcome::Dead { reason, .. } = outcome else { panic!("{outcome:?}") };
+        let warnings = log_events::warnings_with(name).concat();
+        for text in [warnings, reason] {
+            assert!(text.contains("cannot decode the job"), "{text}");
+            assert!(!text.contains(SECRET), "{text}");
+        }
+    }
+    Ok(())
+}
+
+/// HLP-23
+#[tokio::test]
+async fn a_decoding_error_says_what_is_expected_and_quotes_no_value() -> anyhow::Result<()> {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Order {
+        width: u8,
+        kind: Option<Kind>,
+        never: Option<Never>,
+        card: Option<Card>,
+    }
+
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Kind {
+        Small,
+    }
+
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Never {}
+
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(try_from = "String")]
+    struct Card(String);
+
+    impl TryFrom<String> for Card {
+        type Error = String;
+
+        fn try_from(number: String) -> Result<Self, String> {
+            Err(format!("bad card, expected no {number}"))
+        }
+    }
+
+    let (_cluster, store) = Via::Node.open_single();
+    let orders = store.typed::<Order>();
+    for (value, expected) in [
+        (r#"{"width":"SECRET-4111"}"#, "invalid type, expected u8 at line 1 column 22"),
+        (r#"{"width":"x, expected 4111"}"#, "invalid type, expected u8 at line 1 column 27"),
+        (r#"{"width":4111}"#, "invalid value, expected u8 at line 1 column 13"),
+        (r#"{"kind":"4111"}"#, "unknown variant, expected `Small` at line 1 column 14"),
+        (r#"{"never":"x, expected 4111"}"#, "unknown variant at line 1 column 27"),
+        (r#"{"4111":1}"#, "unknown field, expected one of `width`"),
+        (r#"{"card":"4111"}"#, "the type refuses the value at line 1 column 15"),
+        ("{}", "missing field `width` at line 1 column 2"),
+        ("SECRET-4111", "expected value at line 1 column 1"),
+    ] {
+        store.put("k", value).await?;
+        let item = orders.range("k").await?.kvs.remove(0).unwrap_err();
+        let in_function = store.transact(async |tx| tx.typed::<Order>().get("k").await);
+        let error = in_function.await.unwrap_err();
+        for text in [format!("{item} {item:?}"), format!("{error} {error:?}")] {
+            assert!(text.contains(expected) && !text.contains("4111"), "{text}");
+        }
+        assert!(error.codec_error().unwrap().is::<serde_json::Error>());
+    }
+
+    // The codec decodes each value that it has encoded.
+    let error = store.typed::<Card>().put("k", Card(SECRET.into())).await.unwrap_err();
+    assert!(error.is_invalid() && !error.to_string().contains(SECRET), "{error}");
     Ok(())
 }

@@ -11,6 +11,7 @@ use super::Isolation;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
+use crate::api::write_back::Merge;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER, RangeSet, ReservedKeys};
@@ -59,6 +60,12 @@ pub struct Transaction {
     /// scope.
     ranges: RangeSet,
     writes: BTreeMap<Bytes, BufferedWrite>,
+    /// The puts of `writes` that must still be merged with the stored value, because the typed read
+    /// of their key was outside of this attempt.
+    unmerged: BTreeMap<Bytes, Merge>,
+    /// The stored values in which a typed read of this attempt has found unknown fields.
+    #[cfg(feature = "serde")]
+    partly_read: BTreeMap<Bytes, Bytes>,
     /// The jobs to enqueue, in order.
     enqueues: Vec<OpCommand>,
     /// The first read error. It is kept here because the caller's closure may have ignored it.
@@ -85,6 +92,9 @@ impl Transaction {
             reads: BTreeMap::new(),
             ranges: RangeSet::default(),
             writes: BTreeMap::new(),
+            unmerged: BTreeMap::new(),
+            #[cfg(feature = "serde")]
+            partly_read: BTreeMap::new(),
             enqueues: Vec::new(),
             failed_read: None,
         })
@@ -102,6 +112,7 @@ impl Transaction {
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<Bytes>> {
         let key = self.store.scope().full_key(key.into_bytes())?;
+        self.merge_values().await?;
         match self.writes.get(&key) {
             Some(BufferedWrite::Put(value, _) | BufferedWrite::Update(value)) => {
                 Ok(Some(value.clone()))
@@ -157,6 +168,7 @@ impl Transaction {
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
         let range = range.into();
+        self.merge_values().await?;
         let request = self.store.range(range.clone()).at(self.revision).serializable();
         let request = if self.skips_reserved { request } else { request.include_reserved() };
         let range = self.store.scope().full_range(range)?;
@@ -223,7 +235,7 @@ impl Transaction {
         lease: LeaseId,
     ) -> Result<()> {
         let key = self.store.scope().full_key(key.into_bytes())?;
-        self.writes.insert(key, BufferedWrite::Put(value.into_bytes(), lease));
+        self.write(key, BufferedWrite::Put(value.into_bytes(), lease));
         Ok(())
     }
 
@@ -265,7 +277,7 @@ impl Transaction {
             Some(BufferedWrite::Put(_, lease)) => BufferedWrite::Put(value, *lease),
             _ => BufferedWrite::Update(value),
         };
-        self.writes.insert(key, write);
+        self.write(key, write);
         Ok(())
     }
 
@@ -276,7 +288,7 @@ impl Transaction {
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key.
     pub fn delete(&mut self, key: impl IntoBytes) -> Result<()> {
         let key = self.store.scope().full_key(key.into_bytes())?;
-        self.writes.insert(key, BufferedWrite::Delete);
+        self.write(key, BufferedWrite::Delete);
         Ok(())
     }
 
@@ -306,7 +318,28 @@ impl Transaction {
     /// ```
     pub fn rollback(&mut self) {
         self.writes.clear();
+        self.unmerged.clear();
         self.enqueues.clear();
+    }
+
+    fn write(&mut self, key: Bytes, write: BufferedWrite) {
+        self.unmerged.remove(&key);
+        self.writes.insert(key, write);
+    }
+
+    /// Merges the `unmerged` puts with the stored values. Their keys then count as read.
+    pub(super) async fn merge_values(&mut self) -> Result<()> {
+        while let Some((key, &merge)) = self.unmerged.first_key_value() {
+            let key = key.clone();
+            if let Some(stored) = self.read_key(key.clone()).await?
+                && let Some(BufferedWrite::Put(value, _) | BufferedWrite::Update(value)) =
+                    self.writes.get_mut(&key)
+            {
+                *value = merge(stored.key(), stored.value(), value.clone())?;
+            }
+            self.unmerged.remove(&key);
+        }
+        Ok(())
     }
 
     /// Reads `key`, which must already include the scope's prefix.
@@ -344,7 +377,7 @@ impl Transaction {
         let responses = self.read_keys(&unread).await?;
         for (key, response) in unread.into_iter().zip(responses) {
             let OpCommandResponse::Range { page, .. } = response else {
-                return Err(mismatch_error(&response));
+                return Err(mismatch_error());
             };
             let kv = page.kvs.first();
             self.reads.insert(key, kv.map(KeyValue::mod_revision).unwrap_or_default());
@@ -415,6 +448,48 @@ impl Transaction {
         });
         let success = success.chain(self.enqueues).collect();
         TxnCommand { compares, success, failure: Vec::new() }
+    }
+}
+
+/// What typed values need to keep their unknown fields. Keys lack the prefix of the scope.
+#[cfg(feature = "serde")]
+impl Transaction {
+    pub(in crate::api) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Records that a typed read has found unknown fields in `value`.
+    pub(in crate::api) fn note_partial_read(&mut self, key: Bytes, value: Bytes) {
+        let key = self.store.scope().add_prefix(key);
+        self.store.backend().caller_state().partial_reads.insert(&key);
+        if !self.writes.contains_key(&key) {
+            self.partly_read.insert(key, value);
+        }
+    }
+
+    /// Like [`put_leased`](Self::put_leased), but merges `value` with the one that it replaces.
+    pub(in crate::api) fn put_merged(
+        &mut self,
+        key: &Bytes,
+        value: Bytes,
+        lease: LeaseId,
+        merge: Merge,
+    ) -> Result<()> {
+        let full_key = self.store.scope().full_key(key.clone())?;
+        let buffered =
+            self.writes.get(&full_key).filter(|_| !self.unmerged.contains_key(&full_key));
+        let value = match (buffered, self.partly_read.get(&full_key)) {
+            (Some(BufferedWrite::Delete), _) => value,
+            (Some(BufferedWrite::Put(old, _) | BufferedWrite::Update(old)), _)
+            | (None, Some(old)) => merge(key, old, value)?,
+            (None, None) => {
+                self.write(full_key.clone(), BufferedWrite::Put(value, lease));
+                self.unmerged.insert(full_key, merge);
+                return Ok(());
+            }
+        };
+        self.write(full_key, BufferedWrite::Put(value, lease));
+        Ok(())
     }
 }
 

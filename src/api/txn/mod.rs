@@ -11,6 +11,7 @@ mod ops;
 mod response;
 #[cfg(test)]
 mod tests;
+mod write_back;
 
 use std::time::Duration;
 
@@ -95,7 +96,7 @@ pub struct Txn {
 
 /// A transaction inside another transaction, created by [`Op::txn`].
 ///
-/// It has the same methods as [`Txn`].
+/// It has the same methods as [`Txn`]. With more than 16 levels of nesting, the transaction fails.
 #[derive(Clone, Debug, Default)]
 #[must_use = "an operation does nothing unless it is part of a transaction"]
 pub struct TxnOp {
@@ -125,6 +126,15 @@ impl TxnOp {
         self
     }
 
+    /// Returns the number of levels, including this one.
+    fn depth(&self) -> usize {
+        let nested = self.then.iter().chain(&self.or_else).map(|op| match &op.kind {
+            OpKind::Txn(nested) => nested.depth(),
+            _ => 0,
+        });
+        1 + nested.max().unwrap_or(0)
+    }
+
     fn to_command(&self, store: &Store) -> Result<TxnCommand> {
         let commands =
             |ops: &[Op]| ops.iter().map(|op| op.to_command(store)).collect::<Result<_>>();
@@ -142,6 +152,8 @@ impl Txn {
             op: TxnOp::default(),
             freshness: Freshness::default(),
             timeout: None,
+            merging: None,
+            ambiguous_put: None,
             request: None,
         };
         Self { call }

@@ -10,12 +10,13 @@
 use super::{Compare, Txn, TxnCall, TxnOp};
 use crate::api::call::{Method, MethodCall};
 use crate::api::read::GetQuery;
+use crate::api::write_back::Merge;
 use crate::api::{Scope, Store};
 use crate::base::ids::{LeaseId, Revision};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, Order, Query, SortBy};
 use crate::state_machine::queue::JobCommand;
-use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
+use crate::state_machine::txn::{DeleteCommand, MAX_DEPTH, OpCommand, PutCommand, TxnCommand};
 
 /// An operation of a [`Txn`].
 ///
@@ -56,16 +57,33 @@ pub(in crate::api) enum OpKind {
     Get(GetQuery),
     Range(Query),
     Delete(DeleteCommand),
+    /// At most [`MAX_DEPTH`] levels: see [`OpKind::nested`].
     Txn(TxnOp),
     Job(JobCommand),
     /// The transaction fails with this error, and is not submitted.
     Failed(Error),
 }
 
+impl OpKind {
+    /// Returns a nested transaction, or its error if it has too many levels.
+    ///
+    /// The check cannot wait for the submission, because converting, cloning, printing and dropping
+    /// an operation take a stack frame for each level.
+    fn nested(txn: TxnOp) -> Self {
+        if txn.depth() <= MAX_DEPTH {
+            return Self::Txn(txn);
+        }
+        let text = format!("transactions nested too deeply (limit {MAX_DEPTH})");
+        Self::Failed(Error::new(ErrorKind::TooLarge, text))
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(in crate::api) struct PutOp {
     pub(in crate::api) put: PutCommand,
     pub(in crate::api) if_absent: bool,
+    /// Set while the value must still be merged with the stored one.
+    pub(in crate::api) merge: Option<Merge>,
 }
 
 impl PutOp {
@@ -91,7 +109,7 @@ impl Op {
     /// Writes `value` under `key`, like [`Store::put`].
     pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Self {
         let put = PutCommand::new(key.into_bytes(), value.into_bytes());
-        Self::new(OpKind::Put(PutOp { put, if_absent: false }))
+        Self::new(OpKind::Put(PutOp { put, if_absent: false, merge: None }))
     }
 
     /// Reads `key`, like [`Store::get`].
@@ -273,15 +291,16 @@ impl_op_options! {
 
 impl From<Txn> for Op {
     fn from(txn: Txn) -> Self {
-        let TxnCall { store, op, request, .. } = txn.call;
-        let kind = if request.is_none() { OpKind::Txn(op) } else { OpKind::Failed(polled_error()) };
+        let TxnCall { store, op, merging, request, .. } = txn.call;
+        let is_new = merging.is_none() && request.is_none();
+        let kind = if is_new { OpKind::nested(op) } else { OpKind::Failed(polled_error()) };
         Self { kind, store: Some(store) }
     }
 }
 
 impl From<TxnOp> for Op {
     fn from(txn: TxnOp) -> Self {
-        Self::new(OpKind::Txn(txn))
+        Self::new(OpKind::nested(txn))
     }
 }
 

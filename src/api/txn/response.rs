@@ -148,13 +148,14 @@ impl OpResponse {
                 let id = job.new_job().map_or(&[][..], |job| &job.id);
                 Self::Enqueue(EnqueueResponse::new(store, id, response))
             }
-            (_, other) => return Err(mismatch_error(&other)),
+            _ => return Err(mismatch_error()),
         })
     }
 }
 
 /// Returns the error for a response that does not match its operation, which is a bug.
-pub(crate) fn mismatch_error(response: &OpCommandResponse) -> Error {
-    let text = format!("the response does not match the operation: {response:?}");
-    Error::corrupt(text).with_unknown_outcome()
+///
+/// The response can contain stored values, so the text omits it.
+pub(crate) fn mismatch_error() -> Error {
+    Error::corrupt("the response does not match the operation").with_unknown_outcome()
 }

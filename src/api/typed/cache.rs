@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::{Codec, DecodeError, Json, Typed, decode, decode_item};
+use super::{Codec, DecodeError, Json, StoreCodec, Typed, decode, decode_item};
 use crate::api::{Cache, CacheChange, CacheSubscription};
 use crate::error::Result;
 use crate::mvcc::KeyRange;
@@ -29,12 +29,12 @@ use crate::mvcc::KeyRange;
 /// ```
 pub struct TypedCache<T, C = Json> {
     cache: Cache,
-    codec: Arc<C>,
+    codec: Arc<StoreCodec<C>>,
     values: PhantomData<fn() -> T>,
 }
 
 impl<T, C: Codec<T>> TypedCache<T, C> {
-    pub(super) fn new(cache: Cache, codec: Arc<C>) -> Self {
+    pub(super) fn new(cache: Cache, codec: Arc<StoreCodec<C>>) -> Self {
         Self { cache, codec, values: PhantomData }
     }
 

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 
-use super::{Codec, Json, decode_value, encode};
+use super::{Codec, Json, encode, merge_for, undecodable};
 use crate::api::Transaction;
 use crate::base::ids::LeaseId;
 use crate::error::Result;
@@ -14,7 +14,8 @@ use crate::mvcc::{IntoBytes, KeyRange};
 
 /// Reads and writes values of the type `T` in a [`Transaction`].
 ///
-/// Created by [`Transaction::typed`] and [`Transaction::typed_with`].
+/// Created by [`Transaction::typed`] and [`Transaction::typed_with`]. A put after a typed read
+/// [keeps the fields](super::TypedStore#unknown-fields) that `T` does not know.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -62,7 +63,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Transaction::get`].
     pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<T>> {
         let key = key.into_bytes();
-        self.tx.get(key.clone()).await?.map(|value| self.decode(&key, &value)).transpose()
+        self.tx.get(key.clone()).await?.map(|value| self.decode(key, value)).transpose()
     }
 
     /// Returns the keys and decoded values of a range, in order.
@@ -73,15 +74,26 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// item, of the kind [`Undecodable`](crate::ErrorKind::Undecodable).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Result<T>)>> {
         let pairs = self.tx.range(range).await?.into_iter();
-        Ok(pairs.map(|(key, value)| (key.clone(), self.decode(&key, &value))).collect())
+        Ok(pairs.map(|(key, value)| (key.clone(), self.decode(key, value))).collect())
     }
 
     /// Writes a key when the transaction commits.
     ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) for an empty key, or if the codec fails.
+    /// [`is_invalid`](crate::Error::is_invalid) for an empty key, if the codec fails, or if an
+    /// unknown field cannot be kept. If the typed read was outside of the function, a later read or
+    /// the commit returns the last of these errors.
     pub fn put(&mut self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
+        self.put_leased(key, value, LeaseId::new(0))
+    }
+
+    /// Like [`put`](Self::put), but drops the stored fields that `T` does not know.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) for an empty key, or if the codec fails.
+    pub fn replace(&mut self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
         self.tx.put(key, encode(self.codec, value.borrow())?)
     }
 
@@ -96,7 +108,12 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
         value: impl Borrow<T>,
         lease: LeaseId,
     ) -> Result<()> {
-        self.tx.put_leased(key, encode(self.codec, value.borrow())?, lease)
+        let key = key.into_bytes();
+        let value = encode(self.codec, value.borrow())?;
+        match merge_for(self.codec, self.tx.store(), &key) {
+            Some(merge) => self.tx.put_merged(&key, value, lease, merge),
+            None => self.tx.put_leased(key, value, lease),
+        }
     }
 
     /// Like [`put`](Self::put), but the key must exist, and keeps its lease.
@@ -109,12 +126,24 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
         key: impl IntoBytes,
         value: impl Borrow<T>,
     ) -> Result<()> {
-        let value = encode(self.codec, value.borrow())?;
+        let key = key.into_bytes();
+        let mut value = encode(self.codec, value.borrow())?;
+        if let Some(merge) = merge_for(self.codec, self.tx.store(), &key)
+            && let Some(old) = self.tx.get(key.clone()).await?
+        {
+            value = merge(&key, &old, value)?;
+        }
         self.tx.put_keeping_lease(key, value).await
     }
 
-    fn decode(&self, key: &[u8], value: &[u8]) -> Result<T> {
-        decode_value(self.codec, value, format_args!("the value of \"{}\"", key.escape_ascii()))
+    fn decode(&mut self, key: Bytes, value: Bytes) -> Result<T> {
+        let decoded = self.codec.decode_stored(&value).map_err(|cause| {
+            undecodable(format_args!("the value of \"{}\"", key.escape_ascii()), cause)
+        })?;
+        if decoded.is_partial {
+            self.tx.note_partial_read(key, value);
+        }
+        Ok(decoded.value)
     }
 }
 

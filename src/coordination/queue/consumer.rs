@@ -20,7 +20,6 @@ use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
 use crate::base::ids::LeaseId;
 use crate::base::sync::Mutex;
-use crate::coordination::role::panic_failure;
 use crate::error::{Result, WriteOutcome};
 use crate::requests::{Lookup, Request, Response};
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck};
@@ -207,7 +206,8 @@ impl ReceivedJob {
                 return Some(Job::new(value, metadata, claim, &claimed));
             }
             Ok(Err(error)) => error.to_string(),
-            Err(panic) => panic_failure(&*panic),
+            // The text of the panic can quote the value.
+            Err(_) => "cannot decode the job: the codec has panicked".to_owned(),
         };
         claim.log_failure(&reason);
         claim.fail_in_background(&reason);

@@ -118,8 +118,8 @@ impl WaitQueueEntry {
         ops: Vec<Op>,
         context: &CallContext,
     ) -> Result<TxnResponse> {
+        let txn = ReleaseTxn::new(store, ops, self.key.clone(), context).await;
         let cause = if self.is_lost() { EndCause::Abandoned } else { EndCause::Released };
-        let txn = ReleaseTxn::new(store, ops, self.key.clone());
         let Some(_departure) = self.begin_leaving(cause) else {
             return txn.and_then(|_| Err(self.lost_error()));
         };

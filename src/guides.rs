@@ -110,7 +110,8 @@ guides! {
     questions "guides/" "questions";
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
         "the-first-start" "one-replica" "sharing-a-runtime" "stopping" "variables";
-    schedules "guides/" "schedules" "missed-and-overlapping-runs" "wrong-clocks";
+    schedules "guides/" "schedules" "change-or-delete-a-schedule" "missed-and-overlapping-runs"
+        "when-a-schedule-makes-no-jobs" "wrong-clocks";
     semantics "reference/" "semantics" "barriers-and-shared-locks" "compaction" "configuration"
         "consistency-and-replication" "delete" "durability" "errors" "events-and-order"
         "groups-and-shards" "jobs" "keys-and-calls" "leases" "locks-and-elections" "members"

@@ -92,6 +92,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: The keys or a catch-up exceed the budget for the memory}
+      - alert: QuorateShortHistory
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="short_history"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: The history is shorter than the settings ask for}
       - alert: QuorateClientLeases
         expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="client_leases"}) == 1
         for: 10m
@@ -163,6 +168,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: The cursor of a schedule is in the future}
+      - alert: QuorateScheduleStalled
+        expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="schedule_stalled"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: A schedule makes no jobs}
       - alert: QuorateUnclaimedJobs
         expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="unclaimed_jobs"}) == 1
         for: 5m

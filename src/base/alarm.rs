@@ -120,6 +120,10 @@ alarm_kinds! {
     Quota = "quota",
     /// The [budget](crate::Config::memory_bytes) is too small for the keys, or for a catch-up.
     Memory = "memory",
+    /// Memory, the quota or a disk has forced this member to compact history that
+    /// [`retain_time`](crate::Config::retain_time) or
+    /// [`retain_revisions`](crate::Config::retain_revisions) still retains.
+    ShortHistory = "short_history",
     /// The leases of one client name have reached three quarters of their limit.
     ClientLeases = "client_leases",
     /// A file with certificates has become unusable, so the member could not start again.
@@ -136,6 +140,10 @@ alarm_kinds! {
     RoleFailing = "role_failing",
     /// The cursor of a schedule is more than a minute ahead of the wall clock of this node.
     ScheduleAhead = "schedule_ahead",
+    /// A schedule that is not paused makes no jobs: a run has been overdue for a minute.
+    ///
+    /// The last job of the schedule has not ended, no runner is left, or the runners fail.
+    ScheduleStalled = "schedule_stalled",
     /// A queue that is not paused has had ready jobs, and no claimed one, for a minute.
     UnclaimedJobs = "unclaimed_jobs",
     /// A queue has ready jobs, but its workers hang in jobs that have no time limit.

@@ -25,7 +25,7 @@ pub mod random;
 #[cfg(feature = "metrics")]
 pub mod role_metrics;
 pub mod role_records;
-pub mod schedule_cursor;
+pub mod schedule;
 pub mod send_window;
 pub mod status;
 pub mod sweep;

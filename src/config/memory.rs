@@ -93,9 +93,21 @@ impl Config {
         two_snapshots.max(self.effective_value_memory_bytes())
     }
 
-    /// Returns the size at which the history is compacted, or `None` if all history is kept.
+    /// Returns the size at which the history is compacted, or `None` if it has no such limit.
     pub(crate) fn max_history_bytes(&self) -> Option<u64> {
-        (!self.retain_all).then(|| self.within_budget(self.retain_bytes, 64 << 20, 8))
+        let is_unlimited = self.retain_all || self.has_only_retention();
+        (!is_unlimited).then(|| self.within_budget(self.retain_bytes, 64 << 20, 8))
+    }
+
+    /// Returns the budget, if it limits the history in place of a size.
+    pub(crate) fn history_memory_bytes(&self) -> Option<u64> {
+        self.memory_bytes.filter(|_| self.has_only_retention())
+    }
+
+    /// Returns whether the user has set a time or a count. The default size must not override it.
+    fn has_only_retention(&self) -> bool {
+        self.retain_bytes.is_none()
+            && (self.retain_time.is_some() || self.retain_revisions.is_some())
     }
 
     pub(crate) fn effective_max_watch_history_bytes(&self) -> u64 {

@@ -472,16 +472,16 @@ define_config! {
     /// Up to 10% more revisions accumulate before the next compaction. Only the Raft leader
     /// compacts, and it uses its own settings, so use the same settings on all members. If
     /// [`retain_time`](Self::retain_time) is set too, a revision stays readable as long as one of
-    /// the two settings requires it. If the history is larger than
-    /// [`retain_bytes`](Self::retain_bytes), fewer revisions stay readable.
+    /// the two settings requires it. See [`retain_bytes`](Self::retain_bytes) for the limits on the
+    /// size of that history.
     /// Default: no limit. Minimum: 1.
     retain_revisions(u64): Option<u64> = None, range (1, u64::MAX);
 
     /// Compacts automatically. A revision stays readable if it was current within the last `value`.
     ///
     /// Revisions can stay readable up to 10% longer. A Raft leader compacts for the first time when
-    /// its node has been open for `value`. The time is measured with a monotonic clock. If the
-    /// history is larger than [`retain_bytes`](Self::retain_bytes), it is compacted earlier.
+    /// its node has been open for `value`. The time is measured with a monotonic clock. See
+    /// [`retain_bytes`](Self::retain_bytes) for the limits on the size of that history.
     /// Default: no limit. Minimum: 1 s.
     retain_time(Duration): Option<Duration> = None, range (ms(1_000), Duration::MAX);
 
@@ -495,7 +495,12 @@ define_config! {
     /// data leaves enough space.
     ///
     /// A member whose [disk](crate::DiskStatus::is_full) is nearly full compacts further. To keep
-    /// all history, set [`retain_all`](Self::retain_all) instead. Default: 64 MiB. Minimum: 64 KiB.
+    /// all history, set [`retain_all`](Self::retain_all) instead.
+    ///
+    /// Default: 64 MiB, unless `retain_time` or `retain_revisions` is set. The history is then
+    /// compacted early only if the quota or a disk is short of space, or if the keys take half of
+    /// [`memory_bytes`](Self::memory_bytes). That raises an
+    /// [alarm](crate::alarm::AlarmKind::ShortHistory). Minimum: 64 KiB.
     retain_bytes(u64): Option<u64> = None, range (64 << 10, u64::MAX);
 
     /// Sets whether all history is kept until you compact it.

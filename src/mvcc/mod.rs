@@ -140,7 +140,7 @@ mod record;
 mod reserved_keys;
 mod restore;
 mod scan;
-mod schedule_cursors;
+mod schedule_index;
 mod sizes;
 mod sort;
 #[cfg(test)]
@@ -155,7 +155,7 @@ use std::sync::Arc;
 use self::compact::GcProgress;
 use self::evict::Eviction;
 use self::index::KeyIndex;
-use self::schedule_cursors::ScheduleCursors;
+use self::schedule_index::ScheduleIndex;
 use self::sizes::SupersededSizes;
 
 pub use self::changes::{ChangesPage, ChangesQuery, Event, EventFilter, EventKind};
@@ -213,7 +213,7 @@ pub struct Mvcc {
     /// The progress of garbage collection.
     gc: GcProgress,
     eviction: Eviction,
-    schedule_cursors: ScheduleCursors,
+    schedule_index: ScheduleIndex,
     /// The total size of the evictable values that were written so far.
     written_value_bytes: u64,
     /// The memory pages in which new records are allocated.
@@ -253,7 +253,7 @@ impl Mvcc {
             written: 0,
             gc: GcProgress::default(),
             eviction: Eviction::default(),
-            schedule_cursors: ScheduleCursors::default(),
+            schedule_index: ScheduleIndex::default(),
             written_value_bytes: 0,
             pages: RecordPages::default(),
             packed_pages: RecordPages::default(),
@@ -338,7 +338,7 @@ impl Mvcc {
         if !record.is_tombstone() {
             self.live_hash = self.live_hash.wrapping_add(record.digest());
         }
-        self.schedule_cursors.update(&record);
+        self.schedule_index.update(&record);
         self.index.push_to_history(record);
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::driver::{Driver, shown_name};
+use super::driver::{Driver, ScheduleStall, shown_name};
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::cli_arguments::cli_arguments;
@@ -17,6 +17,7 @@ use crate::base::ids::NodeId;
 use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay, STALL_REMEDY};
 use crate::base::status::Status;
 use crate::base::time::{Instant, timeouts};
+use crate::cluster::replication::HistoryLimit;
 use crate::mvcc::RangeSet;
 use crate::requests::{StageTimes, WaitStage};
 use crate::state_machine::lease::MAX_IMPLICIT_OWNER_BYTES;
@@ -44,9 +45,12 @@ pub(super) struct AlarmInput {
     current_as_of: Instant,
     key_memory_bytes: u64,
     stuck_members: Vec<String>,
+    short_history: Option<HistoryLimit>,
     last_slow_call: Option<(Instant, StageTimes)>,
     /// The keys of schedules whose cursors are in the future.
     schedules_ahead: Vec<Bytes>,
+    /// The keys of schedules that make no jobs.
+    stalled_schedules: Vec<(Bytes, ScheduleStall)>,
     /// The directories of queues, with the numbers of their dead jobs.
     dead_jobs: Vec<(Bytes, u64)>,
     /// The directories of queues that no worker serves, with the numbers of their jobs.
@@ -82,8 +86,10 @@ impl AlarmInput {
             current_as_of: core.current_as_of(),
             key_memory_bytes: core.machine().mvcc().key_memory_bytes(),
             stuck_members: core.stuck_members(),
+            short_history: core.short_history(),
             last_slow_call: driver.last_slow_call(),
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
+            stalled_schedules: driver.stalled_schedules(readable, MAX_OBJECTS),
             dead_jobs: dead.take(MAX_OBJECTS).collect(),
             unclaimed_jobs: unclaimed.take(MAX_OBJECTS).collect(),
             large_owners: owners.take(MAX_OBJECTS).collect(),
@@ -106,6 +112,7 @@ impl AlarmInput {
         ));
         alarms.extend(self.memory_alarm(node.memory_budget));
         alarms.extend(catch_up_alarm(&self.stuck_members, node.memory_budget));
+        alarms.extend(self.short_history.map(short_history_alarm));
         alarms.extend(self.past_stall_alarm(now));
         alarms.extend(self.voters_alarm());
         alarms.extend(self.object_alarms());
@@ -271,6 +278,7 @@ impl AlarmInput {
             );
             alarms.push(Alarm::new(AlarmKind::ScheduleAhead, problem, remedy));
         }
+        alarms.extend(self.stalled_schedules.iter().map(|(key, stall)| schedule_alarm(key, stall)));
         alarms.extend(
             self.unclaimed_jobs.iter().map(|(queue, counts)| idle_queue_alarm(queue, counts)),
         );
@@ -297,6 +305,47 @@ fn catch_up_alarm(stuck: &[String], budget: Option<u64>) -> Option<Alarm> {
     let remedy = "write less for a while, make the link and the disk of that member twice as fast \
                   as the writes, or raise memory_bytes on all members";
     Some(Alarm::new(AlarmKind::Memory, problem, remedy))
+}
+
+fn short_history_alarm(limit: HistoryLimit) -> Alarm {
+    let problem = format!(
+        "the history is shorter than retain_time or retain_revisions, because it exceeds {limit}"
+    );
+    let more_room = match limit {
+        HistoryLimit::Memory => "give the members more memory and raise memory_bytes",
+        HistoryLimit::Quota => "raise quota_bytes",
+        HistoryLimit::Disk => "enlarge the disk of this member",
+    };
+    let remedy = format!("{more_room}, retain less, or accept a size with retain_bytes");
+    Alarm::new(AlarmKind::ShortHistory, problem, remedy)
+}
+
+/// Returns the alarm for a schedule that makes no jobs.
+fn schedule_alarm(key: &Bytes, stall: &ScheduleStall) -> Alarm {
+    let problem = format!("the schedule {:?} makes no jobs: {stall}", shown_name(key));
+    let remedy = match stall {
+        ScheduleStall::JobRunning { queue } => format!(
+            "find the job with `quorate queues list {} --state claimed`; if it hangs, restart its \
+             worker and set a time_limit, and otherwise lengthen the interval or allow overlap",
+            arguments_for(queue)
+        ),
+        ScheduleStall::JobWaiting { queue } => format!(
+            "check that the queue {:?} has a worker, is not paused, and that the job does not \
+             keep failing",
+            shown_name(queue)
+        ),
+        ScheduleStall::Unhandled => {
+            "start a runner for its scope, or pause or delete the schedule; if a runner is \
+             running, check its clock, and look for \"a schedule cannot run\" in its log"
+                .to_owned()
+        }
+        ScheduleStall::Unreadable => {
+            "upgrade this member if a newer release has written the record; otherwise replace it \
+             with `Schedules::declare`, or delete the schedule"
+                .to_owned()
+        }
+    };
+    Alarm::new(AlarmKind::ScheduleStalled, problem, remedy)
 }
 
 /// Returns the alarm for a queue whose ready jobs no worker takes.

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate::admin::Admin;
 use quorate::alarm::AlarmKind;
 use quorate::internals::corrupt_state;
-use quorate::schedule::Schedule;
+use quorate::schedule::{MissedRuns, Schedule};
 use quorate::{
     Access, Bytes, Inbox, KeyRange, Lane, LinkFaults, LocalCluster, Node, NodeId, Peer, Result,
     Store, Transport,
@@ -449,6 +449,138 @@ fn a_cursor_in_the_future_is_an_alarm_wherever_its_record_is() -> Result<()> {
     }
     store().schedules().reset("a").wait()?;
     wait_for_no_alarm(&cluster, added, AlarmKind::ScheduleAhead);
+    Ok(())
+}
+
+/// Waits until the alarms of one kind, as a client sees them, have exactly these problems.
+#[track_caller]
+fn wait_for_problems(cluster: &LocalCluster, kind: &str, expected: &[&str]) {
+    let admin = Admin::new(cluster.connector(&[0], "client", Access::all())).timeout(TIMEOUT);
+    cluster.wait_until(&format!("{kind}: {expected:?}"), || {
+        let alarms = admin.summary().unwrap().alarms;
+        let found = Vec::from_iter(alarms.iter().filter(|alarm| alarm.kind.name() == kind));
+        found.len() == expected.len()
+            && found.iter().zip(expected).all(|(alarm, text)| alarm.problem.contains(text))
+    });
+}
+
+/// Runs `schedule` with a clock that stands at `time`, until it has handled that due time.
+fn run_until(store: &Store, schedule: Schedule, time: SystemTime) -> Result<()> {
+    let schedules = store.schedules().with_clock(move || time);
+    schedules.declare(schedule).wait()?;
+    let mut changes = store.watch(KeyRange::prefix(&b"\xffquorate/schedule/"[..])).start()?;
+    schedules.run([]).until(changes.next()).wait()
+}
+
+/// Returns the start of the day that was `days` days before the one that began two minutes ago.
+fn midnight(days: u32) -> SystemTime {
+    let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() - 120;
+    SystemTime::UNIX_EPOCH + Duration::from_secs(since_epoch / 86_400 * 86_400) - DAY * days
+}
+
+/// SCH-17
+#[test]
+fn a_job_that_holds_up_its_schedule_is_an_alarm() -> Result<()> {
+    let cluster = open(1);
+    let store = cluster.store_at(0);
+    let session = store.session(TIMEOUT * 4).wait()?;
+    let daily = |name: &str| Schedule::every(name, DAY, store.queue(name).enqueue(""));
+    let start = |schedule: &dyn Fn() -> Schedule| {
+        let declared_at = midnight(2);
+        store.schedules().with_clock(move || declared_at).declare(schedule()).wait()?;
+        run_until(&store, schedule(), midnight(1))
+    };
+
+    start(&|| daily("skips"))?;
+    let hanging = store.queue("skips").claim().session(&session).wait()?;
+    run_until(&store, daily("skips"), midnight(0))?;
+    assert_eq!(store.schedules().get("skips").wait()?.unwrap().skipped, 1);
+    wait_for_problems(&cluster, "schedule_stalled", &["its last job is still running"]);
+    hanging.ack().wait()?;
+    wait_for_problems(&cluster, "schedule_stalled", &[]);
+
+    start(&|| daily("waits").missed_runs(MissedRuns::UpTo(5)))?;
+    wait_for_problems(&cluster, "schedule_stalled", &["its last job is still waiting"]);
+    let _hanging = store.queue("waits").claim().session(&session).wait()?;
+    wait_for_problems(&cluster, "schedule_stalled", &["its last job is still running"]);
+    Ok(())
+}
+
+/// SCH-17, ALM-9
+#[test]
+fn a_schedule_that_no_runner_handles_is_an_alarm_unless_it_is_paused() -> Result<()> {
+    let cluster = open_with(1, |_, config| on_disk(config));
+    let store = || cluster.store_at(0).scoped("eu/");
+    let job = || store().queue("q").enqueue(vec![0; 1000]);
+    let long_ago = store().schedules().with_clock(|| midnight(2));
+    long_ago.declare(Schedule::every("interval", DAY, job())).wait()?;
+    long_ago.declare(Schedule::cron("pattern", "@daily", job())).wait()?;
+    long_ago.declare(Schedule::every("paused", DAY, job())).wait()?;
+    long_ago.pause("paused").wait()?;
+    long_ago.declare(Schedule::every("not due", DAY * 100_000, job())).wait()?;
+    store().put(&b"\xffquorate/schedule/garbage/"[..], "no record").wait()?;
+    let expected = [
+        "\"eu/garbage\" makes no jobs: its record is unreadable",
+        "\"eu/interval\" makes no jobs: no runner",
+        "\"eu/pattern\" makes no jobs: no runner",
+    ];
+    wait_for_problems(&cluster, "schedule_stalled", &expected);
+
+    let access = Access::none().read(KeyRange::prefix("us/"));
+    let stranger = Admin::new(cluster.connector(&[0], "other", access)).timeout(TIMEOUT);
+    assert!(stranger.summary()?.alarms.iter().all(|alarm| !alarm.problem.contains("eu/")));
+
+    evict(&cluster, &[0]);
+    cluster.restart(0).wait()?;
+    wait_for_problems(&cluster, "schedule_stalled", &expected);
+    store().schedules().delete("garbage").wait()?;
+    let runner = store().schedules().run([]);
+    let handle = runner.handle();
+    let runner = std::thread::spawn(|| runner.wait());
+    wait_for_problems(&cluster, "schedule_stalled", &[]);
+    handle.stop();
+    runner.join().unwrap()
+}
+
+/// Overwrites one key `times` times. Returns whether its first version is still readable.
+fn keeps_overwrites(store: &Store, key: &[u8], value_bytes: usize, times: usize) -> Result<bool> {
+    let put = || store.put(key, vec![7; value_bytes]).timeout(TIMEOUT).wait();
+    let first = put()?.header.revision;
+    for _ in 0..times {
+        put()?;
+    }
+    match store.get(key).at(first).wait() {
+        Err(error) if error.is_compacted() => Ok(false),
+        result => Ok(result?.kv.is_some()),
+    }
+}
+
+/// CMP-15: Large values leave the memory, so they need no compaction even with a small budget.
+#[test]
+fn a_retention_wins_over_the_default_size_of_the_history() -> Result<()> {
+    let by_time = open_with(1, |_, config| config.retain_time(DAY));
+    assert!(keeps_overwrites(&by_time.store_at(0), b"k", 1 << 20, 80)?);
+    let by_count = open_with(1, |_, config| config.retain_revisions(1000).memory_bytes(8 << 20));
+    assert!(keeps_overwrites(&by_count.store_at(0), b"k", 100_000, 80)?);
+    for cluster in [by_time, by_count] {
+        wait_for_problems(&cluster, "short_history", &[]);
+    }
+    Ok(())
+}
+
+/// ALM-30
+#[test]
+fn a_history_that_is_shorter_than_its_retention_is_an_alarm() -> Result<()> {
+    let cluster = open_with(1, |_, config| config.retain_time(DAY).memory_bytes(8 << 20));
+    assert!(!keeps_overwrites(&cluster.store_at(0), &b"k".repeat(60_000), 0, 200)?);
+    wait_for_problems(&cluster, "short_history", &["memory"]);
+    wait_for_no_alarm(&cluster, 0, AlarmKind::Memory);
+
+    let cluster = open_with(1, |_, config| config.retain_revisions(50).quota_bytes(2 << 20));
+    assert!(!keeps_overwrites(&cluster.store_at(0), b"k", 100_000, 30)?);
+    wait_for_problems(&cluster, "short_history", &["quota"]);
+    keeps_overwrites(&cluster.store_at(0), b"k", 1, 60)?;
+    wait_for_problems(&cluster, "short_history", &[]);
     Ok(())
 }
 

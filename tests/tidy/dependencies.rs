@@ -111,7 +111,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["croner::", "jiff::"],
-        &["src/coordination/schedule/cron.rs"],
+        &["src/base/schedule/cron.rs"],
         "only one file may depend on the calendar, which is an optional feature",
     ),
     (

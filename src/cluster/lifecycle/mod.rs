@@ -56,8 +56,8 @@ use crate::cluster::replication::disk::DiskRoom;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::{BoundedSize, CoreInspector, ReplicaView};
 use crate::cluster::replication::{
-    Context, DueWork, GarbageCollector, LaggingSnapshot, MemberIdentity, Peers, RaftReplica,
-    ReplicationSettings, ServingState, StoredLog, successor,
+    Context, DueWork, GarbageCollector, HistoryLimit, LaggingSnapshot, MemberIdentity, Peers,
+    RaftReplica, ReplicationSettings, ServingState, StoredLog, successor,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
@@ -553,6 +553,11 @@ impl Core {
         let Some(replica) = self.stage.replica() else { return Vec::new() };
         let stuck = replica.snapshots.catch_ups.stuck_members();
         stuck.map(|id| self.serving.cx.peers.name(id)).collect()
+    }
+
+    /// Returns what has made this member compact history that the settings still retain.
+    pub fn short_history(&self) -> Option<HistoryLimit> {
+        self.serving.retention.short_history()
     }
 
     pub fn name(&self) -> &str {

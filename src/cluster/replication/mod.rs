@@ -73,7 +73,7 @@ pub use self::context::{Context, DueWork, MemberIdentity};
 pub use self::leadership::successor;
 pub use self::peers::Peers;
 pub use self::replica::{RaftReplica, StoredLog};
-pub use self::retention::{GarbageCollector, RetentionPolicy};
+pub use self::retention::{GarbageCollector, HistoryLimit, RetentionPolicy};
 pub use self::serving_state::ServingState;
 pub use self::settings::ReplicationSettings;
 #[cfg(test)]

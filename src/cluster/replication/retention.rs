@@ -12,6 +12,12 @@
 //!   history    ..  4 MB  3 MB  2 MB  1 MB  0 MB      bytes: 2 MB    ─► compact at 105 in any case
 //! ```
 //!
+//! # Limits that the user has not chosen
+//!
+//! Memory, the quota and the disk can each force a compaction of history that the time or the count
+//! retains. The member then has an alarm until the settings would have discarded that history too.
+//! Old values move to the disk, so only the keys and the index count as memory.
+//!
 //! # Room for live data
 //!
 //! The quota limits the live data. The history, including old versions that slow readers still
@@ -32,6 +38,7 @@
 //! because both threads lock the history exclusively and change the same leaves.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::time::Duration;
 
 use super::ServingState;
@@ -55,6 +62,14 @@ pub const TIME_SAMPLES: u32 = 10;
 /// The history may always use `quota_bytes / MIN_ROOM_DIVISOR` bytes, however large the live data
 /// is. With less room, every write would need a compaction.
 const MIN_ROOM_DIVISOR: u64 = 16;
+
+/// The history is compacted if the keys take more than this part of the memory budget. The rest is
+/// for values and buffers.
+const KEY_MEMORY_DIVISOR: u64 = 2;
+
+/// The history may always have the size of this part of the memory budget, even if the live keys
+/// take all memory. That is also its default size under a budget.
+const MIN_MEMORY_DIVISOR: u64 = 8;
 
 /// Sets the amount of garbage at which writes start to help GC. This threshold is the maximum
 /// history size divided by this number. One compaction discards about that much. Writes help at the
@@ -86,12 +101,32 @@ pub struct RetentionPolicy {
     pub time: Option<Duration>,
     /// The maximum size of superseded versions in bytes. It overrides the other two limits.
     pub bytes: Option<u64>,
+    /// The memory budget of the node, if it limits the history in place of `bytes`.
+    pub memory_bytes: Option<u64>,
 }
 
 impl RetentionPolicy {
     /// Returns whether only explicit compactions discard history.
     pub fn retains_all(&self) -> bool {
         *self == Self::default()
+    }
+}
+
+/// A resource that can force a shorter history than the policy asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HistoryLimit {
+    Memory,
+    Quota,
+    Disk,
+}
+
+impl fmt::Display for HistoryLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Memory => "the memory budget",
+            Self::Quota => "the free part of the quota",
+            Self::Disk => "the free space on the disk",
+        })
     }
 }
 
@@ -117,8 +152,10 @@ pub struct Retention {
     proposed: Option<ProposedCompaction>,
     /// When this member last tried to halve the history because its disk was short of space.
     halved_at: Instant,
-    /// Limits the warnings that the disk of this member shortens the history.
-    disk_warnings: LogLimit,
+    /// The last compaction that a resource has forced, while the policy retains its revision.
+    forced: Option<ForcedCompaction>,
+    /// Limits the warnings that a resource shortens the history.
+    warnings: LogLimit,
     watcher_scan: Option<WatcherScan>,
     /// The compacted revision that GC has last seen.
     seen_compaction: Option<Revision>,
@@ -139,6 +176,12 @@ pub struct TimeSample {
 struct ProposedCompaction {
     revision: Revision,
     deadline: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ForcedCompaction {
+    revision: Revision,
+    limit: HistoryLimit,
 }
 
 /// The result and the time of the last search for the slowest watcher.
@@ -169,6 +212,7 @@ impl Retention {
             let interval = self.policy.time.map_or(CHECK_INTERVAL, |time| time / TIME_SAMPLES);
             self.next_check = stats.now.after(interval.min(CHECK_INTERVAL));
             self.add_time_sample(stats);
+            self.forced = self.forced.filter(|forced| self.is_early(forced.revision, stats));
         }
 
         if !is_leader || self.proposed.is_some() {
@@ -207,6 +251,20 @@ impl Retention {
             first.map_or(0, |sample| sample.revision.get())
         });
         by_count.into_iter().chain(by_time).min().filter(|upto| *upto > 0).map(Revision::new)
+    }
+
+    /// Returns whether a compaction at `revision` discards what the count or the time retains.
+    ///
+    /// The age of the revisions before the first sample is unknown, so they do not count.
+    fn is_early(&self, revision: Revision, stats: HistoryStats) -> bool {
+        let later = stats.revision.get().saturating_sub(revision.get());
+        self.policy.revisions.is_some_and(|count| later < count)
+            || self.time_samples.front().is_some_and(|sample| sample.revision < revision)
+    }
+
+    /// Returns the resource because of which the history is shorter than the policy asks for.
+    pub fn short_history(&self) -> Option<HistoryLimit> {
+        self.forced.map(|forced| forced.limit)
     }
 
     /// Proposes a compaction if the history exceeds its limits. Runs at least once per tick.
@@ -252,29 +310,47 @@ impl Retention {
                 revision,
                 deadline: cx.now.after(cx.settings.give_up_timeout()),
             });
-            if stats.oversized == Some(revision) && fitting < self.max_history_bytes(cx, mvcc) {
-                self.report_short_history(cx, disk, revision, fitting);
+            if stats.oversized == Some(revision) && self.policy.bytes != Some(max_bytes) {
+                let limit = if max_bytes == fitting {
+                    HistoryLimit::Disk
+                } else if max_bytes == history_room(cx, mvcc) {
+                    HistoryLimit::Quota
+                } else {
+                    HistoryLimit::Memory
+                };
+                let forced = ForcedCompaction { revision, limit };
+                self.report_short_history(cx, disk, stats, forced, max_bytes);
             }
         }
     }
 
-    /// Warns that this member compacts history that the settings would retain.
+    /// Warns if this member compacts history that the settings would retain, and raises the alarm.
     fn report_short_history(
-        &self,
+        &mut self,
         cx: &Context,
         disk: &DiskState,
-        revision: Revision,
+        stats: HistoryStats,
+        forced: ForcedCompaction,
         max_history_bytes: u64,
     ) {
-        if !self.disk_warnings.allows(cx.now) {
+        let ForcedCompaction { revision, limit } = forced;
+        let is_early = self.is_early(revision, stats);
+        if is_early {
+            self.forced = Some(forced);
+        }
+        if !(is_early || limit == HistoryLimit::Disk) || !self.warnings.allows(cx.now) {
             return;
         }
         let free_bytes = disk.free_bytes;
-        cx.report(move |cluster, member| {
-            tracing::warn!(
+        cx.report(move |cluster, member| match limit {
+            HistoryLimit::Disk => tracing::warn!(
                 %cluster, member, %revision, max_history_bytes, free_bytes,
                 "the disk is short of space: compacting the history of all members early"
-            );
+            ),
+            HistoryLimit::Memory | HistoryLimit::Quota => tracing::warn!(
+                %cluster, member, %revision, max_history_bytes, %limit,
+                "compacting history that the settings retain"
+            ),
         });
     }
 
@@ -306,8 +382,8 @@ impl Retention {
 
     /// Returns the size of the history above which a compaction is due.
     fn max_history_bytes(&self, cx: &Context, mvcc: &Mvcc) -> u64 {
-        let room = history_room(cx, mvcc);
-        self.policy.bytes.map_or(room, |bytes| bytes.min(room))
+        let in_memory = self.policy.memory_bytes.map(|budget| history_within_budget(mvcc, budget));
+        self.policy.bytes.into_iter().chain(in_memory).fold(history_room(cx, mvcc), u64::min)
     }
 
     /// Returns the limits of a GC step that inspects about `work` records.
@@ -462,6 +538,17 @@ fn may_defragment(now: Instant, compacted_at: Instant) -> bool {
 fn history_room(cx: &Context, mvcc: &Mvcc) -> u64 {
     let quota = cx.settings.quota_bytes;
     quota.saturating_sub(mvcc.live_bytes()).max(quota / MIN_ROOM_DIVISOR)
+}
+
+/// Estimates the size of the history at which the keys fill their part of the memory `budget`.
+///
+/// Compacted records count in both the size and the memory, so the estimate does not depend on how
+/// far garbage collection has come.
+fn history_within_budget(mvcc: &Mvcc, budget: u64) -> u64 {
+    let old_bytes = u128::from(mvcc.history_bytes() + mvcc.garbage_bytes());
+    let allowed = u128::from(budget / KEY_MEMORY_DIVISOR);
+    let fitting = old_bytes * allowed / u128::from(mvcc.key_memory_bytes().max(1));
+    u64::try_from(fitting).unwrap_or(u64::MAX).max(budget / MIN_MEMORY_DIVISOR)
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::record::ScheduleDefinition;
 use super::record_key;
-use super::timetable::{Timetable, Timing};
 use crate::api::Store;
 use crate::base::codec::impl_encode;
+use crate::base::schedule::{Timetable, Timing};
 use crate::coordination::queue::Enqueue;
 use crate::error::{Error, Result};
 
@@ -31,6 +31,8 @@ const MAX_MISSED_RUNS: u16 = 1000;
 ///
 /// - The interval is zero, or no whole number of milliseconds.
 /// - The pattern is invalid or never matches, or the zone is unknown.
+/// - The pattern has a blank before a step, as in `* /5 * * * *`, or a step that is too large for
+///   its field, as in `*/90 * * * *`. The error says what to write.
 /// - The job has one of the options `id`, `id_window`, `ordering_key`, `coalesce`, `at` and
 ///   `keep_outcome`.
 /// - The job has a `delay`, although each run replaces the run that waits. A delay needs
@@ -174,6 +176,11 @@ impl Schedule {
 
 fn check_limits(definition: &ScheduleDefinition) -> Result<()> {
     let ScheduleDefinition { timing, job, missed_runs, .. } = definition;
+    // Only a declaration makes this check, so that a schedule that is already stored still runs.
+    #[cfg(feature = "cron")]
+    if let Timing::Cron { pattern, .. } = timing {
+        crate::base::schedule::check_pattern(pattern)?;
+    }
     if Timetable::new(timing)?.next_after(0).is_none() {
         return Err(Error::invalid(format!("{timing} is never due")));
     }

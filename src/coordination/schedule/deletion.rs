@@ -6,7 +6,8 @@
 
 use bytes::Bytes;
 
-use super::end_of_records;
+use super::declarer::delete_author;
+use super::{end_of_records, record_key};
 use crate::api::call::CallContext;
 use crate::api::{Compare, KeyRange, Op};
 use crate::base::codec::checksum;
@@ -15,10 +16,11 @@ use crate::error::{ErrorKind, Result};
 /// The maximum number of markers in a scope.
 const MAX_MARKERS: u32 = 1024;
 
-/// Deletes the record with this key, and leaves a marker. Returns whether there was a record.
-pub(super) async fn delete_record(context: &CallContext, key: &Bytes) -> Result<bool> {
-    let record = || KeyRange::key(key);
-    let delete = || context.store.txn().when(Compare::exists(key)).then(Op::delete(record()));
+/// Deletes the keys of a schedule, and leaves a marker. Returns whether there was a record.
+pub(super) async fn delete_record(context: &CallContext, name: &str) -> Result<bool> {
+    let key = &record_key(name)?;
+    let deletions = || (Op::delete(KeyRange::key(key)), delete_author(name));
+    let delete = || context.store.txn().when(Compare::exists(key)).then(deletions());
     let response = match context.run(delete().then(Op::put(marker_key(key), key))).await {
         // A full store must still let its users free space.
         Err(error) if error.kind() == ErrorKind::NoSpace => context.run(delete()).await?,

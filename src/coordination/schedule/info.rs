@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::name_of;
 use super::record::ScheduleRecord;
-use super::timetable::Timetable;
 use crate::api::KeyValue;
 use crate::base::codec::impl_encode;
+use crate::base::schedule::Timetable;
 use crate::base::wall_clock::to_system_time;
 use crate::error::Error;
 

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   definition.rs    what a program declares
-//!   timetable.rs     the due times of an interval, or of a pattern (cron.rs)
 //!   record.rs        the stored record, and the transaction that changes it
 //!   deletion.rs      the marker that a deleted schedule leaves
-//!   runner.rs        the loop that waits for the due times
+//!   runner.rs        the loop that waits for the due times, which `base/schedule/` computes
+//!   declarer.rs      which definition is stored while runners disagree
 //!   steady_clock.rs  the clock of a runner, which does not trust a jump immediately
 //! ```
 //!
@@ -28,8 +28,7 @@
 //! - Only a reset moves the cursor back.
 //! - Unless a schedule allows overlap, all its jobs have one ordering key.
 
-#[cfg(feature = "cron")]
-mod cron;
+mod declarer;
 mod definition;
 mod deletion;
 mod info;
@@ -38,9 +37,8 @@ mod runner;
 mod steady_clock;
 #[cfg(test)]
 mod tests;
-mod timetable;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;
 
@@ -112,27 +110,19 @@ impl Schedules {
 
     /// Declares the given schedules, and then runs *all* schedules: see [`ScheduleRunner`].
     pub fn run(&self, schedules: impl IntoIterator<Item = Schedule>) -> ScheduleRunner {
-        let mut names = BTreeSet::new();
-        let checked = schedules.into_iter().map(|schedule| {
-            let (name, definition) = schedule.check(&self.store)?;
-            if names.contains(&name) {
-                let text = format!("two schedules are named {name:?}: rename one of them");
-                return Err(Error::invalid(text));
-            }
-            names.insert(name.clone());
-            Ok((name, definition))
-        });
-        ScheduleRunner::new(self, checked.collect())
+        ScheduleRunner::new(self, self.check_all(schedules))
     }
 
     /// Creates or changes a schedule. Returns `false` if it was already stored like this.
     ///
     /// The first due time of a new schedule is the next one after now. A changed schedule stays
-    /// paused if it was, and keeps its counts. It also keeps its overdue runs, unless its interval,
-    /// pattern or zone has changed. An earlier job prevents an overlap only if it is in the same
-    /// queue, and was enqueued while overlap was not allowed. A record that is corrupt, or that
-    /// this build cannot read, is replaced. The schedule is then new: it is not paused, and its
-    /// counts start at 0.
+    /// paused if it was, and keeps its counts. It also keeps its overdue runs, from the first one
+    /// that is due under both definitions. An earlier job prevents an overlap only if it is in the
+    /// same queue, and was enqueued while overlap was not allowed. A record that is corrupt, or
+    /// that this build cannot read, is replaced. The schedule is then new: it is not paused, and
+    /// its counts start at 0.
+    ///
+    /// A runner that was given another definition replaces this one only when it starts again.
     ///
     /// At the start of a service, pass the schedules to [`run`](Self::run), which survives outages.
     ///
@@ -144,9 +134,17 @@ impl Schedules {
         let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             let (name, definition) = checked?;
-            let replaced =
-                declare(&context, &clock, &name, &definition, UndecodableRecord::Replace).await?;
-            Ok(replaced.is_some())
+            loop {
+                let (stored, revision) = read_stored(&context, &name).await?;
+                if matches!(&stored, StoredRecord::Decoded(old) if old.definition == definition) {
+                    return Ok(false);
+                }
+                let record = stored.redefined(&definition, clock.now());
+                let written_at = record.write(&context, &name, revision, None).await?;
+                if written_at.is_some() {
+                    return Ok(true);
+                }
+            }
         })
     }
 
@@ -225,8 +223,8 @@ impl Schedules {
     ///
     /// The errors of [`Delete`](crate::kv::Delete).
     pub fn delete(&self, name: impl Into<String>) -> Call<bool> {
-        let key = record_key(&name.into());
-        Call::new(&self.store, async move |context| delete_record(&context, &key?).await)
+        let name = name.into();
+        Call::new(&self.store, async move |context| delete_record(&context, &name).await)
     }
 
     /// Returns the state of a schedule, or `None` if there is none. The read is linearizable.
@@ -262,6 +260,22 @@ impl Schedules {
         })
     }
 
+    fn check_all(
+        &self,
+        schedules: impl IntoIterator<Item = Schedule>,
+    ) -> Result<BTreeMap<String, ScheduleDefinition>> {
+        let mut checked = BTreeMap::new();
+        for schedule in schedules {
+            let (name, definition) = schedule.check(&self.store)?;
+            if checked.contains_key(&name) {
+                let text = format!("two schedules are named {name:?}: rename one of them");
+                return Err(Error::invalid(text));
+            }
+            checked.insert(name, definition);
+        }
+        Ok(checked)
+    }
+
     /// Returns a call that applies `change` to a record. Its second argument is the current time.
     fn change(&self, name: String, change: fn(&mut ScheduleRecord, u64)) -> Call<()> {
         let clock = self.clock.clone();
@@ -288,45 +302,6 @@ impl fmt::Debug for Schedules {
     }
 }
 
-/// What `declare` does if this build cannot decode the stored record.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum UndecodableRecord {
-    Replace,
-    /// Leaves the record unchanged. A process that runs an old release may restart during an
-    /// upgrade. It must not erase the progress that a newer release has written for the schedule.
-    Keep,
-}
-
-/// Stores a schedule's definition. Returns what it has replaced, or `None` if nothing has changed.
-async fn declare(
-    context: &CallContext,
-    clock: &WallClock,
-    name: &str,
-    definition: &ScheduleDefinition,
-    undecodable: UndecodableRecord,
-) -> Result<Option<StoredRecord>> {
-    loop {
-        let (stored, revision) = read_stored(context, name).await?;
-        let record = match &stored {
-            StoredRecord::Decoded(record) if record.definition == *definition => return Ok(None),
-            StoredRecord::Decoded(record) => {
-                record.clone().redefined(definition.clone(), clock.now())
-            }
-            StoredRecord::Undecodable if undecodable == UndecodableRecord::Keep => {
-                return Ok(None);
-            }
-            StoredRecord::Missing
-            | StoredRecord::Deleted
-            | StoredRecord::Corrupt
-            | StoredRecord::Undecodable => ScheduleRecord::new(definition.clone(), clock.now()),
-        };
-        let written_at = record.write(context, name, revision, None).await?;
-        if written_at.is_some() {
-            return Ok(Some(stored));
-        }
-    }
-}
-
 /// What the store has under the name of a schedule.
 enum StoredRecord {
     Missing,
@@ -334,6 +309,18 @@ enum StoredRecord {
     Corrupt,
     Undecodable,
     Decoded(Box<ScheduleRecord>),
+}
+
+impl StoredRecord {
+    /// Returns the record with which a declaration replaces this one.
+    fn redefined(&self, definition: &ScheduleDefinition, now: u64) -> ScheduleRecord {
+        match self {
+            Self::Decoded(record) => record.clone().redefined(definition.clone(), now),
+            Self::Missing | Self::Deleted | Self::Corrupt | Self::Undecodable => {
+                ScheduleRecord::new(definition.clone(), now)
+            }
+        }
+    }
 }
 
 impl fmt::Display for StoredRecord {

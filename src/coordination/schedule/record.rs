@@ -5,14 +5,13 @@ use std::time::SystemTime;
 
 use bytes::{Bytes, BytesMut};
 
-use super::timetable::{Timetable, Timing};
 use super::{MissedRuns, name_of, record_key};
 use crate::api::call::CallContext;
-use crate::api::{Compare, KeyRange, KeyValue, Op};
+use crate::api::{Compare, KeyRange, KeyValue, Op, Txn};
 use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::base::ids::Revision;
-use crate::base::schedule_cursor::{RECORD_VERSION, is_ahead};
-use crate::base::wall_clock::{MAX_TIME, to_system_time};
+use crate::base::schedule::{RECORD_VERSION, Timetable, Timing, due_time_of, is_ahead};
+use crate::base::wall_clock::to_system_time;
 use crate::coordination::queue::{
     Enqueue, Job, JobTemplate, KeyCondition, KeyTerms, OrderingKeyBusy, SCHEDULED_PREFIX,
 };
@@ -43,7 +42,7 @@ pub(super) struct ScheduleRecord {
 }
 
 impl_encode!(struct ScheduleDefinition { timing, job, missed_runs, allows_overlap });
-// The cursor comes first, because members read it: see `base/schedule_cursor.rs`.
+// Members read records too, for their alarms: see `base/schedule/mod.rs`.
 impl_encode!(struct ScheduleRecord { cursor, definition, is_paused, last_job, runs, skipped });
 
 impl ScheduleDefinition {
@@ -87,9 +86,14 @@ impl ScheduleRecord {
     }
 
     pub(super) fn redefined(mut self, definition: ScheduleDefinition, now: u64) -> Self {
-        // Move the cursor to now, so that the new timing causes no runs for the past.
+        // Skip the past up to the first run that both timings have. The new timing then loses no
+        // such run, and causes no runs for the time before it.
         if definition.timing != self.definition.timing {
-            self.skip_until(now);
+            let shared = match [&self.definition.timing, &definition.timing].map(Timetable::new) {
+                [Ok(old), Ok(new)] => old.first_shared(&new, self.cursor, now),
+                _ => None,
+            };
+            self.skip_until(shared.map_or(now, |due| due - 1));
         }
         Self { definition, ..self }
     }
@@ -159,14 +163,18 @@ impl ScheduleRecord {
         read_at: Revision,
         job: Option<Enqueue>,
     ) -> Result<Option<Revision>> {
+        let response = context.run(self.txn(context, name, read_at)?.then(job)).await?;
+        Ok(response.succeeded().then_some(response.header.revision))
+    }
+
+    /// Returns a transaction that writes the record, unless it has changed since `read_at`.
+    pub(super) fn txn(&self, context: &CallContext, name: &str, read_at: Revision) -> Result<Txn> {
         let key = record_key(name)?;
         let mut value = BytesMut::new();
         RECORD_VERSION.encode_to(&mut value);
         self.encode_to(&mut value);
         let is_unchanged = Compare::mod_revision(KeyRange::key(&key)).equals(read_at);
-        let txn = context.store.txn().when(is_unchanged).then((Op::put(key, value.freeze()), job));
-        let response = context.run(txn).await?;
-        Ok(response.succeeded().then_some(response.header.revision))
+        Ok(context.store.txn().when(is_unchanged).then(Op::put(key, value.freeze())))
     }
 
     pub(super) fn is_ahead(&self, now: u64) -> bool {
@@ -207,7 +215,6 @@ impl<T: ?Sized> Job<T> {
     /// # }
     /// ```
     pub fn due_time(&self) -> Option<SystemTime> {
-        let (_, time) = self.id().strip_prefix(SCHEDULED_PREFIX)?.rsplit_once('@')?;
-        time.split('+').next()?.parse().ok().filter(|time| *time <= MAX_TIME).map(to_system_time)
+        due_time_of(self.id().strip_prefix(SCHEDULED_PREFIX)?).map(to_system_time)
     }
 }

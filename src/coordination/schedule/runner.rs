@@ -5,7 +5,7 @@
 //! runner holds back after a due time, unless it has written the record last. If many schedules
 //! are due, they take longer than that delay, so a runner that loses also slows down: see [`Pace`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::{Future, Pending, pending, poll_fn};
 use std::pin::Pin;
@@ -16,10 +16,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join};
 
+use super::declarer::Declarer;
 use super::record::{RunWrite, ScheduleDefinition, ScheduleRecord, job_id};
 use super::steady_clock::without_jumps;
-use super::timetable::Timetable;
-use super::{Schedules, StoredRecord, UndecodableRecord, all_records, declare, name_of};
+use super::{Schedules, all_records, name_of};
 use crate::api::call::{CallContext, PollMonitor, polled_after_completion};
 use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
@@ -27,6 +27,7 @@ use crate::api::{KeyValue, ReservedKind, Store, run_fenced, run_unless};
 use crate::base::codec::checksum;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
+use crate::base::schedule::Timetable;
 use crate::base::time::Instant;
 use crate::base::wall_clock::WallClock;
 use crate::coordination::queue::KeyCondition;
@@ -50,15 +51,17 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// A future that enqueues the jobs of all schedules of a scope, created by [`Schedules::run`].
 ///
 /// Any number of processes can run the schedules, and each due time has at most one job. A runner
-/// holds no session and no lock. It writes only when a schedule is due, and it can be dropped at
-/// any time.
+/// holds no lock, and can be dropped at any time.
 ///
-/// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
-/// If that changes a schedule or brings back a deleted one, it logs a warning with the definitions.
-/// It replaces a corrupt record, but not a record that a newer release may have written. It
-/// [survives errors](crate::role#errors), even if the cluster has no majority for hours. A schedule
-/// that cannot run, for example because its queue is full or its record is corrupt, is logged at
-/// the level `warn` and tried again. It holds up no other schedule.
+/// The runner first [declares](Schedules::declare) the schedules that it was given. If that changes
+/// a schedule or brings back a deleted one, it logs a warning with the definitions, and holds a
+/// session from then on. When that session ends, a runner that was given another definition
+/// [restores its own](crate::guides::schedules#change-or-delete-a-schedule). A runner replaces a
+/// corrupt record, but not a record that a newer release may have written.
+///
+/// The runner [survives errors](crate::role#errors), even if the cluster has no majority for hours.
+/// A schedule that cannot run, for example because its queue is full or its record is corrupt, is
+/// logged at the level `warn` and tried again. It holds up no other schedule.
 ///
 /// # Errors
 ///
@@ -86,7 +89,7 @@ pub struct ScheduleRunner<S = Pending<()>> {
 impl ScheduleRunner {
     pub(super) fn new(
         schedules: &Schedules,
-        given: Result<Vec<(String, ScheduleDefinition)>>,
+        given: Result<BTreeMap<String, ScheduleDefinition>>,
     ) -> Self {
         let Schedules { store, clock } = schedules.clone();
         let context = CallContext::new(store.clone()).for_retries();
@@ -97,10 +100,12 @@ impl ScheduleRunner {
             let RoleControl { monitor, loop_stop, .. } = &*running.0;
             let clock = without_jumps(&context.store, clock);
             let rank = checksum(0, &context.store.unique_key(b"", LeaseId::default(), "")) % 256;
-            let runner = RunnerContext { context: &context, clock: &clock, monitor, rank };
+            let given = &given?;
+            let runner = RunnerContext { context: &context, clock: &clock, monitor, given, rank };
+            let declarer = Declarer::new(&context, &clock, monitor);
             // Declare and run concurrently. A full store refuses declarations, and that must not
             // hold up the schedules that are already stored.
-            let both = try_join(runner.declare_all(given?), runner.run_all());
+            let both = try_join(declarer.run(given), runner.run_all());
             let run = async {
                 run_fenced(&context.store, both).await?;
                 Ok(())
@@ -172,35 +177,14 @@ struct RunnerContext<'a> {
     context: &'a CallContext,
     clock: &'a WallClock,
     monitor: &'a Arc<LoopMonitor>,
+    /// The schedules that this runner declares, by their names.
+    given: &'a BTreeMap<String, ScheduleDefinition>,
     /// A number from 0 to 255 that differs between runners. A runner with a lower rank waits for a
     /// shorter time after a due time, so that the runners do not all propose at once.
     rank: u32,
 }
 
 impl RunnerContext<'_> {
-    /// Declares each of the given schedules once. A declaration that fails goes after the others.
-    async fn declare_all(&self, given: Vec<(String, ScheduleDefinition)>) -> Result<()> {
-        let Self { context, clock, monitor, .. } = self;
-        let mut retry = monitor.retry();
-        let mut waiting = VecDeque::from(given);
-        while let Some((name, definition)) = waiting.pop_front() {
-            let declared =
-                declare(context, clock, &name, &definition, UndecodableRecord::Keep).await;
-            match declared {
-                Ok(None | Some(StoredRecord::Missing)) => {}
-                Ok(Some(old)) => {
-                    let new = &definition;
-                    tracing::warn!(schedule = %name, %old, %new, "a runner has changed a schedule");
-                }
-                Err(error) => {
-                    waiting.push_back((name, definition));
-                    retry.pause_after(error).await?;
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Reads the stored schedules, and starts to follow their changes.
     async fn open(&self) -> Result<(Reflector, WatchedSchedules)> {
         let Self { context, monitor, .. } = self;
@@ -209,7 +193,7 @@ impl RunnerContext<'_> {
             match Reflector::open(context, context.store.watch(all_records()), monitor).await {
                 Ok((reflector, contents)) => {
                     let mut schedules = WatchedSchedules::default();
-                    schedules.apply(RangeUpdate::Listed(contents), monitor);
+                    schedules.apply(RangeUpdate::Listed(contents), self);
                     return Ok((reflector, schedules));
                 }
                 Err(error) => retry.pause_after(error).await?,
@@ -253,7 +237,7 @@ impl RunnerContext<'_> {
     fn observe(&self, update: RangeUpdate, schedules: &mut WatchedSchedules, pace: &mut Pace) {
         let now = self.context.store.now();
         let next = schedules.next_shared(now).cloned();
-        schedules.apply(update, self.monitor);
+        schedules.apply(update, self);
         if schedules.next_shared(now) != next.as_ref() {
             pace.extend_delay(now);
         }
@@ -347,7 +331,7 @@ enum AgendaTime {
 }
 
 impl WatchedSchedules {
-    fn apply(&mut self, update: RangeUpdate, monitor: &Arc<LoopMonitor>) {
+    fn apply(&mut self, update: RangeUpdate, runner: &RunnerContext<'_>) {
         match update {
             RangeUpdate::Changed(batch) => {
                 for event in &batch {
@@ -355,7 +339,7 @@ impl WatchedSchedules {
                     if is_deletion {
                         self.remove(event.key());
                     } else {
-                        self.insert(event.kv(), monitor);
+                        self.insert(event.kv(), runner);
                     }
                 }
             }
@@ -364,15 +348,22 @@ impl WatchedSchedules {
             RangeUpdate::Listed(contents) => {
                 *self = Self::default();
                 for kv in &contents.kvs {
-                    self.insert(kv, monitor);
+                    self.insert(kv, runner);
                 }
             }
         }
     }
 
-    fn insert(&mut self, kv: &KeyValue, monitor: &Arc<LoopMonitor>) {
-        let mut schedule = WatchedSchedule::new(kv, monitor.retry());
+    fn insert(&mut self, kv: &KeyValue, runner: &RunnerContext<'_>) {
+        let mut schedule = WatchedSchedule::new(kv, runner.monitor.retry());
         if let Some(before) = self.remove(kv.key()) {
+            if let Some(own) = runner.given.get(&schedule.name)
+                && before.definition() == Some(own)
+                && let Some(stored) = schedule.definition().filter(|stored| *stored != own)
+            {
+                let schedule = &schedule.name;
+                tracing::warn!(?schedule, %own, %stored, "the schedule of a runner was replaced");
+            }
             schedule.log = before.log;
             schedule.has_written_last = before.replaced_at == Some(kv.mod_revision());
         }
@@ -531,6 +522,10 @@ impl WatchedSchedule {
             retry,
             log: LogLimit::default(),
         }
+    }
+
+    fn definition(&self) -> Option<&ScheduleDefinition> {
+        self.parsed.as_ref().ok().map(|parsed| &parsed.record.definition)
     }
 
     /// Returns when to look at the schedule again, and logs a warning if it cannot run.

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::api::Store;
-use crate::base::schedule_cursor::CLOCK_TOLERANCE_MS;
+use crate::base::schedule::CLOCK_TOLERANCE_MS;
 use crate::base::sync::Mutex;
 use crate::base::time::{Instant, whole_millis};
 use crate::base::wall_clock::{WallClock, to_system_time};

@@ -6,10 +6,10 @@ mod cron;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::timetable::Timing;
 use super::*;
 use crate::api::tests::fake::stepping::{notify_and_poll, poll_once, responding_node};
 use crate::api::tests::fake::{FakeNode, FakeResponse};
+use crate::base::schedule::{ScheduleOutline, Timing};
 use crate::base::sync::Mutex;
 use crate::base::wall_clock::{MAX_TIME, to_system_time};
 use crate::coordination::Enqueue;
@@ -197,7 +197,7 @@ fn a_runner_with_an_old_record_enqueues_nothing() {
 
 /// SCH-3: declaring again drops the overdue run in `BullMQ`.
 #[test]
-fn a_declaration_keeps_an_overdue_run_unless_the_times_change() {
+fn a_declaration_keeps_an_overdue_run_unless_it_is_due_only_under_one_definition() {
     let bench = ScheduleBench::new();
     let declare = |schedule| bench.schedules.declare(schedule).wait().unwrap();
     assert!(["same", "job", "times"].iter().all(|name| declare(bench.hourly(name))));
@@ -207,11 +207,25 @@ fn a_declaration_keeps_an_overdue_run_unless_the_times_change() {
     assert_eq!(bench.node.revision(), before);
     let hour = Duration::from_millis(HOUR);
     assert!(declare(Schedule::every("job", hour, bench.store.queue("q").enqueue("new"))));
-    assert!(declare(Schedule::every("times", hour / 2, bench.job())));
+    assert!(declare(Schedule::every("times", hour * 3 / 4 + hour / 60, bench.job())));
     bench.run_at(12 * HOUR + 5, &mut bench.start([bench.hourly("same")]));
     assert_eq!(bench.jobs(), [ids("job", [12]), ids("same", [12])].concat());
     let value = bench.store.queue("q").value(bench.info("job").last_job.unwrap()).wait().unwrap();
     assert_eq!((&*value.unwrap(), bench.counts("times")), (&b"new"[..], (0, 2)));
+}
+
+/// SCH-3
+#[test]
+fn a_changed_interval_continues_at_the_first_due_time_of_both() {
+    let bench = ScheduleBench::new();
+    let every = |hours| {
+        let schedule = Schedule::every("a", Duration::from_millis(hours * HOUR), bench.job());
+        schedule.missed_runs(MissedRuns::UpTo(10)).allow_overlap()
+    };
+    bench.schedules.declare(every(7)).wait().unwrap();
+    bench.set_time(24 * HOUR);
+    bench.run_at(24 * HOUR, &mut bench.start([every(3)]));
+    assert_eq!((bench.jobs(), bench.counts("a")), (ids("a", [21, 24]), (2, 1)));
 }
 
 /// SCH-4: a pause of the process ends the schedule in two Rust crates.
@@ -488,4 +502,24 @@ fn a_full_queue_and_bad_records_hold_up_no_other_schedule() {
     bench.store.queue("q").cancel(blocker).wait().unwrap();
     bench.run_at(11 * HOUR, &mut runner);
     assert_eq!(bench.jobs(), ids("full", [11]));
+}
+
+/// SCH-17
+#[test]
+fn a_member_reads_the_records_of_a_runner() {
+    for (policy, waits) in
+        [(MissedRuns::Latest, false), (MissedRuns::UpTo(300), true), (MissedRuns::Skip, false)]
+    {
+        let bench = ScheduleBench::new();
+        let job = bench.job().priority(-3).metadata("trace", "7").max_len(9);
+        let schedule = Schedule::every("a", Duration::from_millis(HOUR), job).missed_runs(policy);
+        bench.run_at(11 * HOUR, &mut bench.start([schedule]));
+        bench.schedules.pause("a").wait().unwrap();
+        let kv = bench.store.get(record_key("a").unwrap()).wait().unwrap().kv.unwrap();
+        let outline = ScheduleOutline::parse(kv.value()).unwrap();
+        assert_eq!((outline.cursor, &*outline.queue), (11 * HOUR, &b"q"[..]));
+        assert_eq!((outline.is_paused, outline.waits_for_jobs), (true, waits));
+        assert_eq!(outline.last_job, bench.info("a").last_job);
+        assert_eq!(outline.missing_runs().unhandled, Some(12 * HOUR));
+    }
 }

@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::base::application_code::contain_panics;
 use crate::base::ids::Revision;
 use crate::base::status::Status;
@@ -18,7 +20,7 @@ use crate::cluster::members::{BootstrapRequest, MemberInput};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::MissingValues;
+use crate::mvcc::{MissingValues, RangeSet};
 use crate::requests::{
     LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, ResponseSender, StageTimes,
 };
@@ -31,6 +33,7 @@ use super::holder_reports::HolderReports;
 use super::job_reports::JobReports;
 use super::job_waiters::StandingClaim;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
+use super::schedule_reports::{ScheduleReports, ScheduleStall};
 use super::slow_requests::SlowRequests;
 use super::waiters::Waiters;
 use super::write_queue::WriteQueue;
@@ -64,6 +67,7 @@ pub struct Driver {
     waiters: Waiters,
     job_reports: JobReports,
     holder_reports: HolderReports,
+    schedule_reports: ScheduleReports,
     slow: SlowRequests,
     phase_tracker: PhaseTracker,
     /// The responses of the current iteration. They are sent after the driver lock is released,
@@ -103,6 +107,7 @@ impl Driver {
             waiters: Waiters::new(limits.election_timeout),
             job_reports: JobReports::default(),
             holder_reports: HolderReports::new(),
+            schedule_reports: ScheduleReports::new(),
             slow: SlowRequests::new(limits.slow_call_threshold),
             phase_tracker: PhaseTracker::default(),
             responses: Responses::default(),
@@ -120,7 +125,7 @@ impl Driver {
     pub fn run_once(
         &mut self,
         read_clock: impl FnOnce() -> Instant,
-        read_wall_clock: impl FnOnce() -> Duration,
+        read_wall_clock: impl Fn() -> Duration,
         mailbox: &Mailbox,
         mut execute: impl FnMut(Output) -> Result<()>,
     ) -> Result<Responses> {
@@ -131,7 +136,7 @@ impl Driver {
         // Read the clock after taking the input: `now` must not be earlier than any input (see
         // `Core::handle`).
         let now = read_clock();
-        if let Some(phase) = self.phase_tracker.update(now, read_wall_clock) {
+        if let Some(phase) = self.phase_tracker.update(now, &read_wall_clock) {
             self.core.handle(now, Input::Phase(phase))?;
         }
         self.slow.clock.advance(now);
@@ -183,6 +188,7 @@ impl Driver {
         self.waiters.end_iteration(now, &mut self.core, &mut self.responses);
         self.job_reports.end_iteration(now, &mut self.core);
         self.holder_reports.end_iteration(now, &mut self.core);
+        self.schedule_reports.end_iteration(now, read_wall_clock, &self.core);
         Ok(std::mem::take(&mut self.responses))
     }
 
@@ -190,6 +196,16 @@ impl Driver {
     #[cfg(feature = "metrics")]
     pub(in crate::node) fn sample_queues(&mut self) -> super::queue_samples::QueueSamples {
         self.job_reports.sampler.take(&self.core)
+    }
+
+    /// Returns the keys of up to `limit` readable schedules that make no jobs, with the causes.
+    pub(in crate::node) fn stalled_schedules(
+        &self,
+        readable: &RangeSet,
+        limit: usize,
+    ) -> Vec<(Bytes, ScheduleStall)> {
+        let stalled = self.schedule_reports.stalled(readable).take(limit);
+        stalled.map(|(key, stall)| (key.clone(), stall.clone())).collect()
     }
 
     /// Returns when the last slow request ended, and how long it waited in each stage.

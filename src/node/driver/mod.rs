@@ -37,6 +37,7 @@ mod open;
 pub(super) mod queue_samples;
 mod recovery;
 mod restore;
+mod schedule_reports;
 mod slow_requests;
 mod waiters;
 mod worker;
@@ -51,6 +52,7 @@ pub use self::open::open;
 #[cfg(any(test, feature = "internals"))]
 pub use self::open::{OpenedMember, create};
 pub(crate) use self::recovery::StateRecovery;
+pub(super) use self::schedule_reports::ScheduleStall;
 pub use self::worker::SnapshotWorker;
 #[cfg(any(test, feature = "internals"))]
 pub use self::{

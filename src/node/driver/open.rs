@@ -292,6 +292,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
             revisions: config.retain_revisions,
             time: config.retain_time,
             bytes: config.max_history_bytes(),
+            memory_bytes: config.history_memory_bytes(),
         },
         quota_bytes: config.quota_bytes,
         max_changes: machine_limits.max_changes,

@@ -49,7 +49,7 @@ pub(super) fn load(
         let text = format!("the history files in {dir} do not match the snapshot");
         return Err(LoadError::Mismatch(Error::corrupt(text)));
     }
-    mvcc.load_schedule_cursors();
+    mvcc.load_schedules();
     Ok(mvcc)
 }
 

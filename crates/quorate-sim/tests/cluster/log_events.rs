@@ -292,6 +292,27 @@ fn a_runner_warns_when_it_changes_a_schedule_or_brings_it_back() {
     }
 }
 
+/// SCH-17
+#[test]
+fn each_member_logs_once_that_a_schedule_makes_no_jobs_and_that_it_continues() {
+    let mut events = events_of(Builder::new(Seed::new(1)), |cluster| {
+        let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+        let clock = cluster.clock();
+        let schedules = store.schedules().with_clock(move || std::time::UNIX_EPOCH + clock.now());
+        let jobs = store.queue("q");
+        let runner =
+            schedules.run([Schedule::every("s", Duration::from_secs(1), jobs.enqueue(""))]);
+        cluster.spawn(async move { runner.await.unwrap() });
+        let hanging = cluster.block_on(jobs.claim()).unwrap().unwrap();
+        cluster.run_for(Duration::from_secs(130)).unwrap();
+        hanging.ack().wait().unwrap();
+        cluster.run_for(Duration::from_secs(5)).unwrap();
+    });
+    events.retain(|event| event.contains("schedule"));
+    let expected = [("WARN a schedule makes no jobs", 3), ("INFO a schedule is not stalled", 3)];
+    assert_counts(&events, &expected);
+}
+
 /// REC-88: The first grant of each request is older than its TTL when the cluster begins.
 #[test]
 fn a_session_is_reported_as_lost_only_if_its_caller_has_received_it() {

@@ -3,4 +3,5 @@
 mod guide;
 mod log_events;
 mod runs;
+mod schedule_versions;
 mod scheduler;

@@ -7,7 +7,7 @@ const HOUR: u64 = 3600;
 fn retention(revisions: u64, seconds: u64) -> Retention {
     let set = |value: u64| (value > 0).then_some(value);
     let time = set(seconds).map(Duration::from_secs);
-    Retention::new(RetentionPolicy { revisions: set(revisions), time, bytes: None })
+    Retention::new(RetentionPolicy { revisions: set(revisions), time, ..Default::default() })
 }
 
 /// Returns the state of the store `seconds` after the start.
@@ -83,6 +83,22 @@ fn the_limit_on_bytes_overrides_the_others_at_any_time() {
     assert_eq!(leader_compaction(&mut retention, oversized), Some(40));
     let compacted = HistoryStats { compacted: Revision::new(40), ..oversized };
     assert_eq!(leader_compaction(&mut retention, compacted), None);
+}
+
+/// ALM-30
+#[test]
+fn a_forced_compaction_is_an_alarm_until_the_time_would_have_compacted_as_far() {
+    let mut retention = retention(0, HOUR);
+    leader_compaction(&mut retention, stats(0, 100, 0));
+    let now = stats(600, 200, 0);
+    assert_eq!([100, 101].map(|at| retention.is_early(Revision::new(at), now)), [false, true]);
+    let limit = HistoryLimit::Memory;
+    retention.forced = Some(ForcedCompaction { revision: Revision::new(150), limit });
+    let alarms = [600, HOUR + 599, HOUR + 600].map(|seconds| {
+        leader_compaction(&mut retention, stats(seconds, 200, 150));
+        retention.short_history()
+    });
+    assert_eq!(alarms, [Some(limit), Some(limit), None]);
 }
 
 /// CMP-16

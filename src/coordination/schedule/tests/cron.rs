@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZoneDatabase;
 
-use super::super::timetable::Timetable;
 use super::*;
+use crate::base::schedule::Timetable;
 
 const BERLIN: &str = "Europe/Berlin";
 
@@ -157,5 +157,75 @@ fn an_invalid_pattern_or_zone_is_refused() {
     ] {
         let error = bench.schedules.declare(schedule).wait().unwrap_err();
         assert!(error.is_invalid() && error.to_string().contains(text), "{error}");
+    }
+}
+
+/// SCH-9
+#[test]
+fn a_pattern_that_does_not_mean_what_it_seems_to_is_refused_with_what_to_write() {
+    let bench = ScheduleBench::new();
+    let declare = |pattern| bench.schedules.declare(Schedule::cron("a", pattern, bench.job()));
+    for (pattern, text) in [
+        ("* /5 * * * *", r#"write "*/5 * * * *""#),
+        ("0 *\t/2 * * *", r#"write "0 */2 * * *""#),
+        ("0 9-17 /2 * * *", r#"write "0 9-17/2 * * *""#),
+        ("0 /2 * * *", r#"write "0 */2 * * *""#),
+        ("*/90 * * * *", "Schedule::every"),
+        ("*/90 * * * *", r#"write "0" "#),
+        ("*/120 * * * * *", r#"write "0" "#),
+        ("0 */36 * * *", r#"write "0" "#),
+        ("0 0 */45 * *", r#"write "1" "#),
+        ("0 0 1 */18 *", r#"write "1" "#),
+        ("0 0 * * */14", r#"write "0" "#),
+        ("50/20 * * * *", r#"write "50" "#),
+        ("0 3,9-17/10 * * *", r#"write "9" "#),
+        ("0 0 * * mon-fri/5", r#"write "1" "#),
+    ] {
+        let error = declare(pattern).wait().unwrap_err();
+        assert!(error.is_invalid() && error.to_string().contains(text), "{pattern}: {error}");
+    }
+    for pattern in [
+        "*/60 * * * *",
+        "30/60 */24 * * *",
+        "*/45 * * * *",
+        "/5 * * * *",
+        "0 0 1 */12 */7",
+        "0 5-5/1 ?/2 jan-jun/5 +MON-FRI/2",
+        " 0  3 * * * \n",
+    ] {
+        assert!(declare(pattern).wait().unwrap(), "{pattern}");
+    }
+}
+
+/// SCH-9
+#[test]
+fn a_stored_pattern_that_a_declaration_refuses_still_runs() {
+    let bench = ScheduleBench::new();
+    for (name, pattern) in [("blank", "* /5 * * * *"), ("step", "*/90 * * * *")] {
+        bench.store_timing(name, Timing::Cron { pattern: pattern.into(), zone: "UTC".into() });
+    }
+    bench.run_at(11 * HOUR, &mut bench.start([]));
+    assert_eq!(bench.jobs(), [ids("blank", [11]), ids("step", [11])].concat());
+}
+
+/// SCH-3
+#[test]
+fn a_run_that_is_due_under_the_old_and_the_new_pattern_happens() {
+    let due = time("2027-01-04T03:00Z");
+    for (pattern, zone, is_kept) in [
+        ("0 3,15 * * MON-FRI", "UTC", true),
+        ("0 3 * * mon-fri", "UTC", true),
+        ("0 4 * * MON-FRI", BERLIN, true),
+        ("1 3 * * MON-FRI", "UTC", false),
+        ("0 3 * * TUE", "UTC", false),
+    ] {
+        let bench = ScheduleBench::new();
+        bench.set_time(due - 60_000);
+        drop(bench.start([Schedule::cron("a", "0 3 * * MON-FRI", bench.job())]));
+        bench.set_time(due + 60_000);
+        let changed = Schedule::cron("a", pattern, bench.job()).zone(zone);
+        bench.run_at(due + 60_000, &mut bench.start([changed]));
+        assert_eq!(bench.jobs(), Vec::from_iter(is_kept.then(|| format!("a@{due}"))), "{pattern}");
+        assert_eq!(bench.counts("a"), (u64::from(is_kept), u64::from(!is_kept)));
     }
 }

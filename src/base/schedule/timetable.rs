@@ -9,15 +9,14 @@ use crate::base::codec::impl_encode;
 use crate::base::wall_clock::MAX_TIME;
 use crate::error::{Error, Result};
 
-/// The maximum that `Timetable::count` counts to for a cron pattern. The limit exists because each
-/// due time costs a search.
-#[cfg(feature = "cron")]
+/// The maximum number of due times that `Timetable::first_shared` compares, and that
+/// `Timetable::count` counts for a cron pattern. The limit exists because each one costs a search.
 const MAX_COUNT: usize = 10_000;
 
 /// The stored form of a schedule's due times. Every build can decode it, even without the feature
 /// `cron`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Timing {
+pub(crate) enum Timing {
     /// A fixed interval, in milliseconds.
     Every(u64),
     /// The pattern and the zone, as the user has written them.
@@ -36,7 +35,7 @@ impl fmt::Display for Timing {
 }
 
 /// A [`Timing`] that this build can compute.
-pub(super) enum Timetable {
+pub(crate) enum Timetable {
     /// A fixed interval in milliseconds, never 0.
     Every(u64),
     #[cfg(feature = "cron")]
@@ -44,7 +43,7 @@ pub(super) enum Timetable {
 }
 
 impl Timetable {
-    pub(super) fn new(timing: &Timing) -> Result<Self> {
+    pub(crate) fn new(timing: &Timing) -> Result<Self> {
         match timing {
             Timing::Every(0) => Err(Error::invalid("the interval is zero (minimum 1 ms)")),
             Timing::Every(interval) => Ok(Self::Every(*interval)),
@@ -58,7 +57,7 @@ impl Timetable {
     }
 
     /// Returns the first due time that is later than `time`.
-    pub(super) fn next_after(&self, time: u64) -> Option<u64> {
+    pub(crate) fn next_after(&self, time: u64) -> Option<u64> {
         let next = match self {
             Self::Every(interval) => (time - time % interval).checked_add(*interval),
             #[cfg(feature = "cron")]
@@ -68,7 +67,7 @@ impl Timetable {
     }
 
     /// Counts the due times in `(after, until]`. For a cron pattern, stops at `MAX_COUNT`.
-    pub(super) fn count(&self, after: u64, until: u64) -> u64 {
+    pub(crate) fn count(&self, after: u64, until: u64) -> u64 {
         match self {
             Self::Every(interval) => (until / interval).saturating_sub(after / interval),
             #[cfg(feature = "cron")]
@@ -79,7 +78,7 @@ impl Timetable {
     /// Takes the last `runs` due times in `(after, until]`, and returns the oldest of them.
     ///
     /// This is a binary search, so it is fast even after a long outage.
-    pub(super) fn oldest_of_latest(&self, after: u64, until: u64, runs: usize) -> Option<u64> {
+    pub(crate) fn oldest_of_latest(&self, after: u64, until: u64, runs: usize) -> Option<u64> {
         // Search for the earliest time after which at most `runs` due times remain.
         let has_more = |after| self.between(after, until).nth(runs).is_some();
         let mut low = after;
@@ -93,6 +92,22 @@ impl Timetable {
             }
         }
         self.between(high, until).next()
+    }
+
+    /// Returns the first time in `(after, until]` that is also due under `other`.
+    ///
+    /// If the search reaches its limit, it returns the due time of `other` that it has reached. No
+    /// shared time is earlier.
+    pub(crate) fn first_shared(&self, other: &Self, after: u64, until: u64) -> Option<u64> {
+        let mut candidate = other.between(after, until).next()?;
+        for _ in 0..MAX_COUNT {
+            let own = self.between(candidate - 1, until).next()?;
+            if own == candidate {
+                break;
+            }
+            candidate = other.between(own - 1, until).next()?;
+        }
+        Some(candidate)
     }
 
     fn between(&self, after: u64, until: u64) -> impl Iterator<Item = u64> {

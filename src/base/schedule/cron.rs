@@ -1,0 +1,143 @@
+//! The due times of a cron pattern in a time zone. Only this file uses `croner` and `jiff`.
+
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use croner::{Cron, JobType};
+use jiff::Timestamp;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+
+use crate::error::{Error, Result};
+
+const MAX_TEXT_BYTES: usize = 512;
+
+/// The name of each field of a pattern with seconds, and the number of its values.
+const FIELDS: [(&str, u16); 6] =
+    [("second", 60), ("minute", 60), ("hour", 24), ("day", 31), ("month", 12), ("weekday", 7)];
+
+pub(crate) struct CronTimes {
+    cron: Cron,
+    zone: TimeZone,
+}
+
+impl CronTimes {
+    pub(crate) fn new(pattern: &str, zone: &str) -> Result<Self> {
+        check_len(zone)?;
+        let cron = parse(pattern)?;
+        // Use the time zone rules that are compiled in, so that the due times do not depend on the
+        // host.
+        let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|zone| !zone.is_unknown());
+        let zone = found.ok_or_else(|| {
+            Error::invalid(format!(
+                "the time zone {zone:?} is unknown: use a name such as \"Europe/Berlin\""
+            ))
+        })?;
+        Ok(Self { cron, zone })
+    }
+
+    /// Returns the first due time that is later than `time`.
+    pub(crate) fn next_after(&self, time: u64) -> Option<u64> {
+        let after = Timestamp::from_second(i64::try_from(time / 1000).ok()?).ok()?;
+        let next = self.search(after, self.zone.clone(), false)?;
+        let next = self.find_matching_gap(after, next).unwrap_or(next);
+        u64::try_from(next.as_millisecond()).ok().filter(|next| *next > time)
+    }
+
+    /// Finds a due time between `after` and `before` that a forward clock change skips. This
+    /// happens at the start of daylight saving time. Returns the time of the first such change,
+    /// which is when the skipped run is due instead.
+    ///
+    /// This is needed because `croner` drops such a run if the clock jumps to a day that the
+    /// pattern does not match, as happens in Greenland.
+    fn find_matching_gap(&self, after: Timestamp, before: Timestamp) -> Option<Timestamp> {
+        if self.cron.determine_job_type() != JobType::FixedTime {
+            return None;
+        }
+        let mut offset = self.zone.to_offset(after);
+        for change in self.zone.following(after).take_while(|change| change.timestamp() < before) {
+            let at = change.timestamp();
+            let old_offset = std::mem::replace(&mut offset, change.offset());
+            let gap = offset.duration_since(old_offset);
+            // Find the next match as if the clock had not changed. If it is within `gap`, the
+            // change skips it.
+            let next = self.search(at, TimeZone::fixed(old_offset), true);
+            if next.is_some_and(|next| next.duration_since(at) < gap) {
+                return Some(at);
+            }
+        }
+        None
+    }
+
+    fn search(&self, from: Timestamp, zone: TimeZone, is_inclusive: bool) -> Option<Timestamp> {
+        let found = self.cron.find_next_occurrence(&from.to_zoned_datetime(zone), is_inclusive);
+        Some(found.ok()?.timestamp())
+    }
+}
+
+/// Fails for a pattern that is invalid, or that runs at other times than it seems to.
+pub(crate) fn check_pattern(pattern: &str) -> Result<()> {
+    parse(pattern)?;
+    let fields = Vec::from_iter(pattern.split_whitespace());
+    let problem = find_blank_before_step(&fields).or_else(|| find_unused_step(&fields));
+    problem.map_or(Ok(()), |problem| {
+        Err(Error::invalid(format!("the cron pattern {pattern:?} {problem}")))
+    })
+}
+
+/// Describes a step that is a field of its own. The blank shifts the fields before it.
+fn find_blank_before_step(fields: &[&str]) -> Option<String> {
+    let position = fields.iter().skip(1).position(|field| field.starts_with('/'))? + 1;
+    // With five fields, the step cannot belong to the previous field, so it lacks its star.
+    let separator = if fields.len() == FIELDS.len() { "" } else { " *" };
+    let meant = [fields[..position].join(" "), fields[position..].join(" ")].join(separator);
+    Some(format!("has a blank before the step {:?}: write {meant:?}", fields[position]))
+}
+
+/// Describes a step that selects a single value, and so is not the time between two runs.
+fn find_unused_step(fields: &[&str]) -> Option<String> {
+    let omitted = FIELDS.len().saturating_sub(fields.len());
+    (omitted..).zip(fields).find_map(|(position, field)| {
+        field.split(',').find_map(|item| {
+            let step: u16 = item.split_once('/')?.1.split('#').next()?.parse().ok()?;
+            let (name, count) = FIELDS[position];
+            // A step of the size of its field is exact: `*/60` runs every 60 minutes.
+            let value = only_value(position, item).filter(|_| step != 1 && step != count)?;
+            Some(format!(
+                "has a step that is too large: {item:?} matches only the {name} {value}; write \
+                 \"{value}\" for that, a smaller step, or use Schedule::every for an interval"
+            ))
+        })
+    })
+}
+
+/// Returns the value that `item` matches in the field at `position`, unless it matches several.
+fn only_value(position: usize, item: &str) -> Option<u16> {
+    let mut fields = ["*"; FIELDS.len()];
+    fields[position] = item;
+    let all = parse(&fields.join(" ")).ok()?.pattern;
+    let components = [all.seconds, all.minutes, all.hours, all.days, all.months, all.days_of_week];
+    match components[position].values()[..] {
+        [value] => Some(value),
+        _ => None,
+    }
+}
+
+fn parse(pattern: &str) -> Result<Cron> {
+    check_len(pattern)?;
+    // Disallow years, because a pattern with a year would stop matching after that year.
+    let parser = CronParser::builder().year(Year::Disallowed);
+    // Accept steps such as `0/5`, which the schedules of Kubernetes and GitLab use.
+    let parser = parser.sloppy_ranges(true);
+    let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(pattern);
+    cron.map_err(|error| {
+        Error::invalid(format!("the cron pattern {pattern:?} is invalid: {error}"))
+    })
+}
+
+fn check_len(text: &str) -> Result<()> {
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(Error::invalid(format!(
+            "the pattern or the zone is too long: {} bytes (limit {MAX_TEXT_BYTES})",
+            text.len()
+        )));
+    }
+    Ok(())
+}

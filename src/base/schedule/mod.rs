@@ -1,0 +1,134 @@
+//! What both runners and members know about a schedule: its due times, and parts of its record.
+//!
+//! `coordination/schedule/` writes the records. Members read them only for their alarms. All times
+//! are in milliseconds since the Unix epoch.
+
+#[cfg(feature = "cron")]
+mod cron;
+mod timetable;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+#[cfg(feature = "cron")]
+pub(crate) use self::cron::check_pattern;
+pub(crate) use self::timetable::{Timetable, Timing};
+use super::codec::{ByteReader, decode_all, impl_encode};
+use super::sync::OnceLock;
+use super::wall_clock::MAX_TIME;
+
+/// The format version, which is the first byte of a record. Records with an unknown version are
+/// skipped.
+pub(crate) const RECORD_VERSION: u64 = 1;
+
+/// How far a cursor can be in the future, or a run overdue, before that is reported. The clocks of
+/// different machines always differ a little.
+pub(crate) const CLOCK_TOLERANCE_MS: u64 = 60_000;
+
+/// The parts of a record that the alarms need. It lacks the job's value, which can be large.
+pub(crate) struct ScheduleOutline {
+    pub(crate) cursor: u64,
+    pub(crate) is_paused: bool,
+    /// The name of the queue.
+    pub(crate) queue: Box<[u8]>,
+    pub(crate) last_job: Option<String>,
+    /// Whether the cursor stays while the last job is unfinished. Otherwise runs are skipped.
+    pub(crate) waits_for_jobs: bool,
+    allows_overlap: bool,
+    timing: Timing,
+    /// Computed on demand, so that applying a write never searches a calendar.
+    missing_runs: OnceLock<MissingRuns>,
+}
+
+/// The first due times of a schedule that have no job.
+#[derive(Clone, Copy)]
+pub(crate) struct MissingRuns {
+    /// The first due time after the cursor. `None` if this build cannot compute it.
+    pub(crate) unhandled: Option<u64>,
+    /// The first due time between the last job and the cursor, if runs must not overlap.
+    pub(crate) skipped: Option<u64>,
+}
+
+impl ScheduleOutline {
+    /// Returns `None` if this release cannot read the record.
+    pub(crate) fn parse(record: &[u8]) -> Option<Self> {
+        let reader = ByteReader::new(Bytes::copy_from_slice(record));
+        let (version, fields): (u64, RecordLayout) = decode_all(reader, "schedule").ok()?;
+        (version == RECORD_VERSION).then(|| Self {
+            cursor: fields.cursor,
+            is_paused: fields.is_paused,
+            queue: fields.queue[..].into(),
+            last_job: fields.last_job,
+            waits_for_jobs: !fields.allows_overlap
+                && matches!(fields.missed_runs, MissedRunsLayout::UpTo(_)),
+            allows_overlap: fields.allows_overlap,
+            timing: fields.timing,
+            missing_runs: OnceLock::new(),
+        })
+    }
+
+    /// Returns whether [`missing_runs`](Self::missing_runs) has to search a calendar.
+    pub(crate) fn needs_calendar(&self) -> bool {
+        matches!(self.timing, Timing::Cron { .. }) && self.missing_runs.get().is_none()
+    }
+
+    pub(crate) fn missing_runs(&self) -> MissingRuns {
+        *self.missing_runs.get_or_init(|| {
+            let timetable = Timetable::new(&self.timing).ok();
+            let last_run = self.last_job.as_deref().and_then(due_time_of);
+            // Without a timetable, any move of the cursor past the last job counts as a skip.
+            let skipped = last_run.and_then(|time| {
+                timetable.as_ref().map_or(Some(time + 1), |timetable| timetable.next_after(time))
+            });
+            MissingRuns {
+                unhandled: timetable.and_then(|timetable| timetable.next_after(self.cursor)),
+                skipped: skipped.filter(|time| *time <= self.cursor && !self.allows_overlap),
+            }
+        })
+    }
+}
+
+/// The fields of a record in their stored order. A test of `coordination/schedule/` checks it.
+struct RecordLayout {
+    cursor: u64,
+    timing: Timing,
+    queue: Bytes,
+    value: Bytes,
+    metadata: BTreeMap<String, String>,
+    priority: i16,
+    delay: u64,
+    max_len: Option<u64>,
+    missed_runs: MissedRunsLayout,
+    allows_overlap: bool,
+    is_paused: bool,
+    last_job: Option<String>,
+    runs: u64,
+    skipped: u64,
+}
+
+enum MissedRunsLayout {
+    Latest,
+    UpTo(u16),
+    Skip,
+}
+
+impl_encode!(struct RecordLayout {
+    cursor, timing, queue, value, metadata, priority, delay, max_len, missed_runs, allows_overlap,
+    is_paused, last_job, runs, skipped
+});
+impl_encode!(enum MissedRunsLayout { 1: Latest, 2: UpTo(runs), 3: Skip });
+
+/// Returns the time in the id of a scheduled job.
+pub(crate) fn due_time_of(job_id: &str) -> Option<u64> {
+    let (_, time) = job_id.rsplit_once('@')?;
+    time.split('+').next()?.parse().ok().filter(|time| *time <= MAX_TIME)
+}
+
+pub(crate) fn is_ahead(cursor: u64, now: u64) -> bool {
+    cursor.saturating_sub(now) > CLOCK_TOLERANCE_MS
+}
+
+pub(crate) fn is_overdue(due: u64, now: u64) -> bool {
+    now.saturating_sub(due) > CLOCK_TOLERANCE_MS
+}

@@ -1,0 +1,211 @@
+//! The part of a runner that declares its schedules, and restores them after another version ends.
+//!
+//! The runner that starts last wins, so that a deployment and a rollback both take effect
+//! immediately. A runner that replaces a definition becomes its *author*, and writes two more keys
+//! in the same transaction:
+//!
+//! ```text
+//!   author-checksum-<name>  the checksum of the definition; it stays
+//!   author-alive-<name>     attached to the session of the author
+//! ```
+//!
+//! When only the first key is left, a runner with another definition stores its own, and becomes
+//! the author. No running runner replaces the definition of a living author, so two versions do not
+//! take turns. A runner that replaces nothing needs no session, and costs an idle cluster nothing.
+//!
+//! A definition that does not match the checksum has no author. It comes from `Schedules::declare`,
+//! or from a release that writes no such keys. It stays, because its program may still run.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+
+use super::record::{ScheduleDefinition, ScheduleRecord};
+use super::{StoredRecord, end_of_records, read_stored};
+use crate::api::call::CallContext;
+use crate::api::retry::LoopMonitor;
+use crate::api::watch::{Pull, RangeUpdate, Reflector};
+use crate::api::{KeyRange, Op, Session, escape_name, unescape_name};
+use crate::base::codec::{Encode, checksum};
+use crate::base::ids::LeaseId;
+use crate::base::wall_clock::WallClock;
+use crate::coordination::role::DEFAULT_TTL;
+use crate::error::{ErrorKind, Result};
+
+const AUTHOR: &str = "author-";
+const CHECKSUM: &str = "author-checksum-";
+const ALIVE: &str = "author-alive-";
+
+pub(super) struct Declarer<'a> {
+    context: &'a CallContext,
+    clock: &'a WallClock,
+    monitor: &'a Arc<LoopMonitor>,
+    /// Opened when this runner first becomes an author.
+    session: Option<Session>,
+}
+
+/// Why a runner declares a schedule.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DeclarationCause {
+    Start,
+    /// The author of the stored definition may have ended.
+    AuthorEnded,
+}
+
+impl<'a> Declarer<'a> {
+    pub(super) fn new(
+        context: &'a CallContext,
+        clock: &'a WallClock,
+        monitor: &'a Arc<LoopMonitor>,
+    ) -> Self {
+        Self { context, clock, monitor, session: None }
+    }
+
+    /// Declares the schedules, and then follows their authors. Fails with an error that ends loops.
+    pub(super) async fn run(mut self, given: &BTreeMap<String, ScheduleDefinition>) -> Result<()> {
+        if given.is_empty() {
+            return Ok(());
+        }
+        self.declare_all(given.iter().collect(), DeclarationCause::Start).await?;
+
+        let (mut reflector, mut update) = self.watch_authors().await?;
+        loop {
+            let names = names_without_author(&update);
+            let affected = names.iter().filter_map(|name| given.get_key_value(name));
+            self.declare_all(affected.collect(), DeclarationCause::AuthorEnded).await?;
+            update = poll_fn(|context| reflector.poll_item(context)).await?;
+        }
+    }
+
+    async fn watch_authors(&self) -> Result<(Reflector, RangeUpdate)> {
+        let mut retry = self.monitor.retry();
+        loop {
+            let watch = self.context.store.watch(KeyRange::prefix(author_key(AUTHOR, "")));
+            match Reflector::open(self.context, watch, self.monitor).await {
+                Ok((reflector, contents)) => return Ok((reflector, RangeUpdate::Listed(contents))),
+                Err(error) => retry.pause_after(error).await?,
+            }
+        }
+    }
+
+    /// Declares each of the schedules once. A declaration that fails goes after the others.
+    async fn declare_all(
+        &mut self,
+        mut waiting: VecDeque<(&String, &ScheduleDefinition)>,
+        cause: DeclarationCause,
+    ) -> Result<()> {
+        let mut retry = self.monitor.retry();
+        while let Some((name, definition)) = waiting.pop_front() {
+            if let Err(error) = self.declare(name, definition, cause).await {
+                if error.kind() == ErrorKind::LeaseNotFound {
+                    self.session = None;
+                }
+                waiting.push_back((name, definition));
+                retry.pause_after(error).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn declare(
+        &mut self,
+        name: &str,
+        new: &ScheduleDefinition,
+        cause: DeclarationCause,
+    ) -> Result<()> {
+        let context = self.context;
+        loop {
+            let (old, revision) = read_stored(context, name).await?;
+            let is_start = cause == DeclarationCause::Start;
+            let replaces = match &old {
+                StoredRecord::Decoded(record) if record.definition == *new => false,
+                StoredRecord::Decoded(record) => {
+                    is_start || self.is_abandoned(name, record).await?
+                }
+                // A process that runs an old release may restart during an upgrade. It must not
+                // erase the progress that a newer release has written for the schedule.
+                StoredRecord::Undecodable => false,
+                StoredRecord::Missing | StoredRecord::Deleted | StoredRecord::Corrupt => is_start,
+            };
+            if !replaces {
+                return Ok(());
+            }
+
+            let is_change = !matches!(old, StoredRecord::Missing);
+            let mut author_puts = Vec::new();
+            if is_change {
+                let lease = self.lease().await?;
+                author_puts.push(Op::put(author_key(CHECKSUM, name), checksum_of(new)));
+                author_puts.push(Op::put(author_key(ALIVE, name), "").lease(lease));
+            }
+            let record = old.redefined(new, self.clock.now());
+            let txn = record.txn(context, name, revision)?.then(author_puts);
+            if context.run(txn).await?.succeeded() {
+                if is_change {
+                    tracing::warn!(schedule = %name, %old, %new, "a runner has changed a schedule");
+                }
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns whether the definition in `record` has an author that has ended.
+    ///
+    /// A new author also writes the record, so the result holds while the record is unchanged.
+    async fn is_abandoned(&self, name: &str, record: &ScheduleRecord) -> Result<bool> {
+        let read = |kind| self.context.run(self.context.store.get(author_key(kind, name)));
+        let expected = checksum_of(&record.definition);
+        let has_author =
+            read(CHECKSUM).await?.kv.is_some_and(|kv| kv.value() == expected.as_bytes());
+        Ok(has_author && read(ALIVE).await?.kv.is_none())
+    }
+
+    async fn lease(&mut self) -> Result<LeaseId> {
+        if let Some(session) = self.session.as_ref().filter(|session| !session.is_lost()) {
+            return Ok(session.lease());
+        }
+        let open = self.context.store.session(DEFAULT_TTL);
+        let session = open.timeout(self.context.request_timeout()).await?;
+        Ok(self.session.insert(session).lease())
+    }
+}
+
+/// Returns the schedules whose authors have ended, as far as `update` shows.
+fn names_without_author(update: &RangeUpdate) -> BTreeSet<String> {
+    match update {
+        RangeUpdate::Changed(batch) => {
+            let deletions = batch.into_iter().filter(|event| event.kv().version() == 0);
+            deletions.filter_map(|event| name_in(ALIVE, event.key())).collect()
+        }
+        RangeUpdate::Listed(contents) => {
+            let names = |kind| {
+                BTreeSet::from_iter(contents.kvs.iter().filter_map(|kv| name_in(kind, kv.key())))
+            };
+            &names(CHECKSUM) - &names(ALIVE)
+        }
+    }
+}
+
+/// Returns the operations that delete the keys of a schedule's author.
+pub(super) fn delete_author(name: &str) -> Vec<Op> {
+    [CHECKSUM, ALIVE].map(|kind| Op::delete(KeyRange::key(author_key(kind, name)))).into()
+}
+
+/// Returns a key after the records. It contains no further "/", so it does not look like a record.
+fn author_key(kind: &str, name: &str) -> Vec<u8> {
+    [&end_of_records()[..], kind.as_bytes(), &escape_name(name.as_bytes())].concat()
+}
+
+fn name_in(kind: &str, key: &[u8]) -> Option<String> {
+    let escaped = key.strip_prefix(&author_key(kind, "")[..])?;
+    String::from_utf8(unescape_name(escaped).to_vec()).ok()
+}
+
+/// Returns the checksum as text, which no member mistakes for the start of a record.
+fn checksum_of(definition: &ScheduleDefinition) -> String {
+    let mut encoded = BytesMut::new();
+    definition.encode_to(&mut encoded);
+    format!("{:08x}", checksum(0, &encoded))
+}

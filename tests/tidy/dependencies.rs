@@ -106,8 +106,10 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/state_machine/queue/record.rs",
             "src/state_machine/queue/shares/retries.rs",
             "src/api/transact/turn.rs",
+            "src/api/typed/merge/text.rs",
+            "src/requests/partial_reads.rs",
         ],
-        "only to identify a record, snapshot, message, shard, job or call; use CRCs as checksums",
+        "only to identify something, such as a key, a record or a job; use CRCs as checksums",
     ),
     (
         &["croner::", "jiff::"],

@@ -201,8 +201,7 @@ fn strip_header<'a>(payload: &'a [u8], magic: &[u8]) -> io::Result<&'a [u8]> {
     let other = other.ok_or_else(|| invalid_data("the hello has an invalid range of formats"))?;
     if other.intersection(FormatRange::SUPPORTED).is_none() {
         return Err(invalid_data(format!(
-            "the sender supports {other}, but the receiver {}: upgrade one release of quorate at a \
-             time",
+            "the sender supports {other}, but the receiver {}",
             FormatRange::SUPPORTED
         )));
     }
@@ -310,10 +309,10 @@ mod tests {
             Hello::decode(&bytes).unwrap_err().to_string()
         };
         assert!(error(|bytes| bytes[0] = b'Q').contains("does not speak the protocol"));
-        assert!(error(|bytes| bytes[7] = 2).contains("invalid range"));
-        let too_new = error(|bytes| bytes[7..9].copy_from_slice(&[2, 3]));
-        assert!(too_new.contains("supports formats 2 to 3, but the receiver format 1"));
-        assert_eq!(Hello::decode(&[&bytes[..8], &[2], &bytes[9..]].concat()).unwrap(), HELLO);
+        assert!(error(|bytes| bytes[7] = u8::MAX).contains("invalid range"));
+        let too_new = error(|bytes| bytes[7..9].copy_from_slice(&[8, 9]));
+        assert!(too_new.contains("supports formats 8 to 9, but the receiver formats 1 to 2"));
+        assert_eq!(Hello::decode(&[&bytes[..8], &[9], &bytes[9..]].concat()).unwrap(), HELLO);
         assert!(error(|bytes| bytes[33] = 2).contains("invalid end"));
         assert!(error(|bytes| bytes.push(0)).contains("invalid end"));
     }

@@ -1,8 +1,8 @@
 //! Starts the jobs whose time has come, although the lease clock lags after an outage.
 //!
 //! A member that sees an overdue job sends its wall time to the leader. The leader states the
-//! earlier of that time and its own in the log. Two clocks must agree, because one wrong clock would
-//! otherwise start all future jobs. The only voter trusts its own clock.
+//! earlier of that time and its own in the log. Two clocks must agree, because one wrong clock
+//! would otherwise start all future jobs. The only voter trusts its own clock.
 
 use super::writes::WriteHandler;
 use super::{RaftReplica, ServingState};

@@ -147,7 +147,7 @@ impl Enqueue {
         self
     }
 
-    /// Prevents workers from claiming the job before `time`. This replaces a [`delay`](Self::delay).
+    /// Prevents workers from claiming the job before `time`, in place of a delay.
     ///
     /// The job becomes ready when this process's clock would show `time`, or when the clocks of the
     /// Raft leader and of another member show it. So an outage does not postpone the job: if its

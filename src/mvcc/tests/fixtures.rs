@@ -14,13 +14,13 @@ pub fn repository_path(path: &str) -> PathBuf {
 }
 
 /// Compares encoded samples with a file. `UPDATE_GOLDENFILES=1` writes a missing file.
-#[expect(clippy::disallowed_methods, reason = "reads and writes the repository's own files")]
 #[track_caller]
 pub fn assert_fixture<T: AsRef<[u8]>>(name: &str, samples: impl IntoIterator<Item = T>) {
     assert_fixture_of(Format::FIRST, name, samples);
 }
 
 /// Like [`assert_fixture`], for the samples that `format` has added.
+#[expect(clippy::disallowed_methods, reason = "reads and writes the repository's own files")]
 #[track_caller]
 pub fn assert_fixture_of<T: AsRef<[u8]>>(
     format: Format,
@@ -37,8 +37,8 @@ pub fn assert_fixture_of<T: AsRef<[u8]>>(
     let equal = byte_strings(&stored).zip(byte_strings(&found)).take_while(|(a, b)| a == b).count();
     assert!(
         stored[..] == found[..],
-        "the encoding of {name} has changed, from sample {equal} on: a released format is frozen, so \
-         the change needs a new format"
+        "the encoding of {name} has changed, from sample {equal} on: a released format is frozen, \
+         so the change needs a new format"
     );
 }
 

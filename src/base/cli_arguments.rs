@@ -11,7 +11,10 @@ pub fn cli_arguments(scope: &[u8], name: &[u8]) -> String {
     if !scope.is_empty() {
         arguments = format!("{arguments} --scope {}", shell_word(scope, "PREFIX"));
     }
-    if arguments.contains(r"\x") { arguments + " --escaped" } else { arguments }
+    if arguments.contains(r"\x") {
+        arguments.push_str(" --escaped");
+    }
+    arguments
 }
 
 fn shell_word(name: &[u8], placeholder: &str) -> String {

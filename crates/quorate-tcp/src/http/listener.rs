@@ -104,7 +104,7 @@ impl HttpListener {
         let published =
             node.monitor().publish_dashboard(&|secret| format!("{origin}/{secret}/overview"));
         let dashboard_url = published.map_err(io::Error::other)?;
-        let prefix = dashboard_url[origin.len()..].trim_end_matches("/overview");
+        let prefix = dashboard_url.trim_start_matches(&origin).trim_end_matches("/overview");
         let mut dashboard = Router::new().nest(prefix, overview(node)).fallback(ask_for_secret);
         if dashboard_address.ip().is_loopback() {
             dashboard = dashboard.layer(from_fn(check_host));

@@ -59,7 +59,7 @@ fn the_dashboard_answers_only_with_its_secret() {
     assert!(
         check(http.dashboard_addr(), &page(&http), 200).contains("referrer-policy: no-referrer")
     );
-    assert!(!format!("{http:?}").contains(&page(&http)[1..9]));
+    assert!(!format!("{http:?}").contains(page(&http).split('/').nth(1).unwrap()));
     check(http.probes_addr(), "/live", 200);
 }
 

@@ -19,6 +19,7 @@ use super::call::{BackgroundTask, CallContext};
 use super::fence::run_fenced;
 use super::retry::pause;
 use crate::base::application_code::log_event;
+use crate::base::escaped::Escaped;
 use crate::base::sync::oneshot;
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
@@ -117,7 +118,9 @@ async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
     let may_log = store.backend().caller_state().lag.lock().log.allows(now);
     if may_log {
         let cluster = store.info().cluster;
-        log_event(move || tracing::warn!(%cluster, %cause, "requests for locks have to wait"));
+        log_event(move || {
+            tracing::warn!(%cluster, cause = %Escaped(&cause), "requests for locks have to wait");
+        });
     }
     Ok(())
 }

@@ -17,6 +17,7 @@ use futures_util::future::BoxFuture;
 
 use super::Store;
 use super::read_completion::submit_deferred;
+use crate::base::escaped::Escaped;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
@@ -186,7 +187,9 @@ impl Retry {
     pub(crate) fn report(&mut self, error: &dyn fmt::Display) {
         let LoopMonitor { store, label: name, log, .. } = &*self.monitor;
         if log.allows(store.now()) {
-            tracing::warn!(%name, %error, "a loop continues after an error");
+            tracing::warn!(
+                name = %Escaped(&name), error = %Escaped(&error), "a loop continues after an error"
+            );
         }
         self.set_obstacle(error);
     }

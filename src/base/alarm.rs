@@ -4,11 +4,12 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use super::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use super::escaped::Escaped;
 use super::sync::Mutex;
 
 /// A condition that needs an operator: see [`Node::alarms`](crate::Node::alarms).
 ///
-/// The texts are for people, and can change in any release.
+/// The texts are for people, and can change in any release. Each is one line.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) {
@@ -32,9 +33,11 @@ pub struct Alarm {
 impl_encode!(struct Alarm { kind, problem, remedy });
 
 impl Alarm {
-    /// Creates an alarm, for an [`AlarmSource`].
+    /// Creates an alarm, for an [`AlarmSource`]. Control characters in the texts become escapes.
     pub fn new(kind: AlarmKind, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { kind, problem: problem.into(), remedy: remedy.into() }
+        let problem = Escaped(problem.into()).to_string();
+        let remedy = Escaped(remedy.into()).to_string();
+        Self { kind, problem, remedy }
     }
 }
 

@@ -12,6 +12,7 @@ pub mod deferred_tasks;
 #[cfg(feature = "metrics")]
 pub mod duration_histogram;
 pub mod entry;
+pub mod escaped;
 pub mod format;
 pub mod ids;
 pub mod label_value;

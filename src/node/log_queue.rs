@@ -13,8 +13,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-#[cfg(feature = "metrics")]
 use crate::base::duration_histogram::DurationHistogram;
+#[cfg(feature = "metrics")]
+use crate::base::escaped::Escaped;
 use crate::base::ids::Index;
 use crate::base::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
 use crate::base::sync::{Condvar, Mutex};
@@ -266,7 +267,9 @@ impl LogQueue {
             // open, this member may therefore show an older state until it hears from a leader.
             let cluster = shared.ids.cluster();
             let member = &*shared.name;
-            tracing::warn!(%cluster, member, %error, "cannot record the last applied entry");
+            tracing::warn!(
+                %cluster, member, error = %Escaped(&error), "cannot record the last applied entry"
+            );
         }
     }
 

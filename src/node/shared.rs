@@ -23,6 +23,7 @@ use crate::base::application_code::{
 };
 use crate::base::clock::MonotonicClock;
 use crate::base::deferred_tasks::DeferredTasks;
+use crate::base::escaped::Escaped;
 use crate::base::ids::NodeId;
 use crate::base::random::random_number;
 use crate::base::role_records::RoleRecords;
@@ -526,9 +527,13 @@ impl NodeShared {
             let cause = Arc::clone(cause);
             log_event(move || {
                 if cause.is_removed() {
-                    tracing::warn!(%cluster, member, %cause, "the member was removed");
+                    tracing::warn!(
+                        %cluster, member, cause = %Escaped(&cause), "the member was removed"
+                    );
                 } else {
-                    tracing::error!(%cluster, member, %cause, "the node has halted");
+                    tracing::error!(
+                        %cluster, member, cause = %Escaped(&cause), "the node has halted"
+                    );
                 }
             });
         }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::shared::{NodeShared, panic_error};
 use crate::base::application_code::log_event;
+use crate::base::escaped::Escaped;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::sync::channel::{self, Receiver, Sender};
 use crate::base::sync::{Unparker, spawn_scoped, thread};
@@ -94,7 +95,10 @@ impl ValueReaders<'_, '_> {
             let cluster = shared.ids.cluster();
             let member = String::from(&*shared.name);
             log_event(move || {
-                tracing::warn!(%cluster, member, %error, "cannot start a thread that reads values");
+                tracing::warn!(
+                    %cluster, member, error = %Escaped(&error),
+                    "cannot start a thread that reads values"
+                );
             });
         }
     }

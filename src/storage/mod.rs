@@ -72,6 +72,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::base::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
+use crate::base::escaped::Escaped;
 use crate::base::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::base::vfs::Vfs;
 use crate::base::vfs::disk::UnsyncedDir;
@@ -646,7 +647,9 @@ fn io_context<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> 
 pub fn unless_exhausted<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is_exhausted() => {
-            tracing::debug!(%error, "an operation on the data directory is retried later");
+            tracing::debug!(
+                error = %Escaped(&error), "an operation on the data directory is retried later"
+            );
             Ok(None)
         }
         other => other.map(Some),

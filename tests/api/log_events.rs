@@ -1,12 +1,18 @@
-//! Records the events that the nodes of this process log, from the level `info` on.
+//! Records the events that the nodes of this process log, from the level `info` on, and tests that
+//! the text of a user cannot forge one.
 
 use std::fmt::{Debug, Write};
 use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use quorate::Node;
+use quorate::alarm::{Alarm, AlarmKind};
+use quorate::election::Leadership;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, span};
+
+use super::cluster::{ClusterChecks, open};
 
 /// The level and the fields of each event. Each field is followed by a semicolon.
 static EVENTS: Mutex<Vec<(Level, String)>> = Mutex::new(Vec::new());
@@ -73,4 +79,28 @@ impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         write!(self.0, "{field}={value:?};").unwrap();
     }
+}
+
+const FORGERY: &str = "forgery\n\x1b[31mERROR the node has halted";
+const ESCAPED_FORGERY: &str = r"forgery\n\u{1b}[31mERROR the node has halted";
+
+#[test]
+fn an_error_of_a_leader_stays_in_its_line() {
+    record();
+    let cluster = open(1);
+    let election = cluster.store_at(0).election("forger");
+    let has_failed = AtomicBool::new(false);
+    let lead = election.lead("", async |_: Leadership| {
+        anyhow::ensure!(has_failed.swap(true, Ordering::Relaxed), FORGERY);
+        Ok(())
+    });
+    lead.wait().unwrap();
+    let warnings = warnings_with("election forger");
+    assert!(matches!(&warnings[..], [only] if only.contains(ESCAPED_FORGERY)), "{warnings:?}");
+}
+
+#[test]
+fn the_texts_of_an_alarm_stay_in_their_lines() {
+    let alarm = Alarm::new(AlarmKind::NotReady, FORGERY, FORGERY);
+    assert_eq!([alarm.problem, alarm.remedy], [ESCAPED_FORGERY; 2]);
 }

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 
 use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
+use quorate::Escaped;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -50,7 +51,7 @@ fn init(
     let targets = Targets::new().with_target("quorate", level).with_default(others);
     tracing::subscriber::set_global_default(registry().with(layer).with(targets))?;
     for warning in &values.warnings {
-        tracing::warn!("{warning}");
+        tracing::warn!("{}", Escaped(warning));
     }
     Ok(())
 }

@@ -32,6 +32,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow};
 use clap::ArgMatches;
+use quorate::Escaped;
 use tracing::level_filters::LevelFilter;
 
 use self::settings::{ServerSettings, SettingValues, command_line, table};
@@ -44,7 +45,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     server::process::raise_file_limit();
     let Err(error) = run_on_new_runtime() else { return ExitCode::SUCCESS };
-    eprintln!("quorate-etcd: {}", describe(&error));
+    eprintln!("quorate-etcd: {}", Escaped(describe(&error)));
     ExitCode::FAILURE
 }
 

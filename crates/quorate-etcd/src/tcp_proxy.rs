@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
+use quorate::Escaped;
 use quorate_tcp::internals::{HostResolver, SocketListener};
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
@@ -31,7 +32,7 @@ pub(crate) async fn run(values: &SettingValues) -> Result<()> {
     let url = Url::of_endpoint(values.text("listen-addr")).context("listen-addr")?;
     let socket = SocketBinder::new(false).bind(&url)?;
     process::notify_ready();
-    tracing::info!(address = %socket.local_addr()?, "ready to proxy client requests");
+    tracing::info!(address = %Escaped(socket.local_addr()?), "ready to proxy client requests");
     tokio::spawn(proxy.run(socket));
     stop_signal.await;
     Ok(())
@@ -101,7 +102,9 @@ impl TcpProxy {
                     let earlier_failure = failed_at.lock().replace(Instant::now());
                     if earlier_failure.is_none() {
                         let address = host.host();
-                        tracing::warn!(address, %error, "cannot connect to an endpoint");
+                        tracing::warn!(
+                            address, error = %Escaped(&error), "cannot connect to an endpoint"
+                        );
                     }
                 }
             }

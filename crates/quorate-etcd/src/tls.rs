@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
+use quorate::Escaped;
 use quorate_tcp::Tls;
 use quorate_tcp::internals::{TlsContext, TlsOptions};
 
@@ -20,7 +21,9 @@ pub(crate) fn for_clients(settings: &ServerSettings) -> Result<Option<TlsContext
     let tls = &settings.client_tls;
     if tls.options.authorities.is_some() {
         for url in settings.client_urls.iter().filter(|url| !url.is_https) {
-            tracing::warn!(%url, "clients need no certificate, because the URL is not https");
+            tracing::warn!(
+                url = %Escaped(&url), "clients need no certificate, because the URL is not https"
+            );
         }
     }
     let mut urls = settings.client_urls.iter().chain(&settings.http_urls);
@@ -51,7 +54,9 @@ pub(crate) fn for_peers(settings: &ServerSettings) -> Result<Option<Tls>> {
     let urls = &settings.peer_urls;
     if tls.options.authorities.is_some() {
         for url in urls.iter().filter(|url| !url.is_https) {
-            tracing::warn!(%url, "members need no certificate, because the URL is not https");
+            tracing::warn!(
+                url = %Escaped(&url), "members need no certificate, because the URL is not https"
+            );
         }
     }
     let is_set = tls.is_automatic || tls.options.identity.is_some();

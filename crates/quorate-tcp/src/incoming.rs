@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate::{ErrorKind, Lane, NodeId, Peer};
+use quorate::{ErrorKind, Escaped, Lane, NodeId, Peer};
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -152,7 +152,10 @@ impl Incoming {
                         let cluster = self.endpoint.inbox.cluster();
                         let member = &*self.endpoint.name;
                         log_event(|| {
-                            tracing::warn!(%cluster, member, %error, "cannot accept connections");
+                            tracing::warn!(
+                                %cluster, member, error = %Escaped(&error),
+                                "cannot accept connections"
+                            );
                         });
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -486,7 +489,9 @@ impl Incoming {
             let cluster = self.endpoint.inbox.cluster();
             let member = &*self.endpoint.name;
             log_event(|| {
-                tracing::warn!(%cluster, member, %remote, %reason, "rejected a connection");
+                tracing::warn!(
+                    %cluster, member, %remote, reason = %Escaped(&reason), "rejected a connection"
+                );
             });
         }
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::{Lane, Peer};
+use quorate::{Escaped, Lane, Peer};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
@@ -243,12 +243,12 @@ impl Outgoing {
         log_event(|| {
             if is_rejection(error) {
                 tracing::warn!(
-                    %cluster, member, peer, address, %reason,
+                    %cluster, member, peer, address, reason = %Escaped(&reason),
                     "the connection to a member was rejected"
                 );
             } else {
                 tracing::info!(
-                    %cluster, member, peer, address, %reason,
+                    %cluster, member, peer, address, reason = %Escaped(&reason),
                     "cannot connect to a member"
                 );
             }

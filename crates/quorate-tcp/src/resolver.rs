@@ -12,6 +12,7 @@ use std::{fmt, io};
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
+use quorate::Escaped;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -154,7 +155,11 @@ impl HostResolver {
         if self.logged.lock().insert(&reason) {
             let host = &*self.host;
             let last_known = &addresses;
-            log_event(|| tracing::warn!(host, %reason, ?last_known, "cannot resolve a name"));
+            log_event(|| {
+                tracing::warn!(
+                    host, reason = %Escaped(&reason), ?last_known, "cannot resolve a name"
+                );
+            });
         }
         ResolvedHost { addresses, is_stale: true }
     }

@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use quorate::Escaped;
 use tokio::io::AsyncWriteExt;
 
 use crate::address::{AddressPart, parts};
@@ -246,7 +247,7 @@ impl SearchSender {
             if self.logged_rejections.allows_event(&reason) {
                 log_event(|| {
                     tracing::warn!(
-                        %cluster, member, address, %reason,
+                        %cluster, member, address, reason = %Escaped(&reason),
                         "the connection to an address was rejected"
                     );
                 });
@@ -254,7 +255,10 @@ impl SearchSender {
             self.endpoint.inbox.report_rejection(address, &reason);
         } else if self.logged_failures.allows_event(&reason) {
             log_event(|| {
-                tracing::info!(%cluster, member, address, %reason, "cannot connect to an address");
+                tracing::info!(
+                    %cluster, member, address, reason = %Escaped(&reason),
+                    "cannot connect to an address"
+                );
             });
         }
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::Monitor;
 use crate::base::application_code::log_event;
+use crate::base::escaped::Escaped;
 use crate::base::random::random_number;
 use crate::base::vfs::{OpenMode, Vfs, parent_dir};
 use crate::error::{Error, ErrorKind, Result};
@@ -51,7 +52,8 @@ impl Monitor {
             let member = self.status().name;
             log_event(move || {
                 tracing::warn!(
-                    member, ?path, %error, "the address of the dashboard lasts only until a restart"
+                    member, path = %Escaped(path.display()), error = %Escaped(&error),
+                    "the address of the dashboard lasts only until a restart"
                 );
             });
         }

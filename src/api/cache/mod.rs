@@ -43,6 +43,7 @@ use super::call::{BackgroundTask, Call, impl_call};
 use super::read_query::impl_freshness_options;
 use crate::api::Store;
 use crate::base::application_code::log_event;
+use crate::base::escaped::Escaped;
 use crate::base::ids::Revision;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::base::waker_set::WakerSet;
@@ -398,7 +399,10 @@ impl CacheShared {
         if must_warn {
             let range = self.range.clone();
             log_event(move || {
-                tracing::warn!(?range, "the callbacks of a cache lag: merging their changes");
+                tracing::warn!(
+                    range = %Escaped(format_args!("{range:?}")),
+                    "the callbacks of a cache lag: merging their changes"
+                );
             });
         }
         if has_changed {

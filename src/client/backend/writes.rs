@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use super::state::ClientContext;
 use crate::api::call::unexpected_response;
+use crate::base::escaped::Escaped;
 use crate::base::ids::{ClusterId, Index};
 use crate::base::time::Instant;
 use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
@@ -382,7 +383,9 @@ impl ClientWrites {
 }
 
 fn report_lost_cleanup(cluster: ClusterId, error: &Error) {
-    tracing::warn!(%cluster, %error, "a client cannot clean up after a dropped call");
+    tracing::warn!(
+        %cluster, error = %Escaped(&error), "a client cannot clean up after a dropped call"
+    );
 }
 
 fn is_cleanup(owner: &WriteOwner) -> bool {

@@ -9,6 +9,7 @@ use std::fmt::{self, Write};
 use slog::{Drain, KV, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 use crate::base::application_code::log_event;
+use crate::base::escaped::Escaped;
 
 /// Returns the logger for one member.
 pub(super) fn logger() -> Logger {
@@ -27,7 +28,9 @@ impl Drain for ToTracing {
                 if tracing::enabled!(target: "quorate::raft", tracing::Level::$level) {
                     let text = format_record(record, values);
                     log_event(move || {
-                        tracing::event!(target: "quorate::raft", tracing::Level::$level, "{text}");
+                        tracing::event!(
+                            target: "quorate::raft", tracing::Level::$level, "{}", Escaped(text)
+                        );
                     });
                 }
             };

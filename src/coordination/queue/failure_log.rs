@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::api::Store;
 use crate::api::retry::pause;
 use crate::base::application_code::contain_panic;
+use crate::base::escaped::Escaped;
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::time::Instant;
 
@@ -26,7 +27,9 @@ impl FailureLog {
         let Some(hidden) = self.limit.admit(now) else { return };
         let queue = self.queue.escape_ascii();
         contain_panic("a tracing subscriber", || {
-            tracing::warn!(%queue, job, attempt, error, hidden, "a job has failed");
+            tracing::warn!(
+                queue = %Escaped(&queue), job, attempt, error, hidden, "a job has failed"
+            );
         });
     }
 
@@ -41,7 +44,7 @@ impl FailureLog {
         let Some(hidden) = self.limit.take_hidden() else { return };
         let queue = self.queue.escape_ascii();
         contain_panic("a tracing subscriber", || {
-            tracing::warn!(%queue, hidden, "further jobs have failed");
+            tracing::warn!(queue = %Escaped(&queue), hidden, "further jobs have failed");
         });
     }
 }

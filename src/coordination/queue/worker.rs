@@ -22,6 +22,7 @@ use super::registration::register;
 use super::supply::{JobSupply, PendingAck};
 use crate::api::call::CallContext;
 use crate::api::{ReservedKind, StopSource, run_fenced, run_unless};
+use crate::base::escaped::Escaped;
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSlot;
 use crate::coordination::name::ObjectName;
@@ -302,7 +303,9 @@ impl<T: ?Sized> Worker<T> {
         }
         let UnstartedJob { mut held, job } = unstarted;
         let queue = self.failure_log.queue.escape_ascii();
-        let span = tracing::info_span!("job", %queue, id = job.id(), attempt = job.attempt());
+        let span = tracing::info_span!(
+            "job", queue = %Escaped(&queue), id = job.id(), attempt = job.attempt()
+        );
         let work = async move { work(job).await.map_err(|error| format!("{error:#}")) };
         let claim = &held.claim;
         let work = pin!(Some(work.instrument(span)));

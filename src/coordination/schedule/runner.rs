@@ -25,6 +25,7 @@ use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
 use crate::api::{KeyValue, ReservedKind, Store, run_fenced, run_unless};
 use crate::base::codec::checksum;
+use crate::base::escaped::Escaped;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::schedule::Timetable;
@@ -541,7 +542,9 @@ impl WatchedSchedule {
         if record.is_ahead(wall_time) && self.log.allows(now) {
             let schedule = &self.name;
             let ahead = Duration::from_millis(record.cursor - wall_time);
-            tracing::warn!(%schedule, ?ahead, "the cursor of a schedule is in the future");
+            tracing::warn!(
+                schedule = %Escaped(&schedule), ?ahead, "the cursor of a schedule is in the future"
+            );
         }
 
         let due = self.next_due?;
@@ -580,7 +583,9 @@ impl WatchedSchedule {
 
     fn report(&self, now: Instant, error: &Error) {
         if self.log.allows(now) {
-            tracing::warn!(schedule = %self.name, %error, "a schedule cannot run");
+            tracing::warn!(
+                schedule = %Escaped(&self.name), error = %Escaped(&error), "a schedule cannot run"
+            );
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::entry::SnapshotMetadata;
+use crate::base::escaped::Escaped;
 use crate::base::ids::ClusterId;
 use crate::base::time::{Instant, timeouts};
 use crate::base::vfs::Disk;
@@ -233,18 +234,25 @@ fn report_open(config: &Config, core: &Core, storage: Option<&OpenedStorage>) {
     let member = &*config.name;
     let dir = config.data_dir.display();
     let Some(storage) = storage else {
-        tracing::info!(%cluster, member, %dir, "opened without data: asks the seeds");
+        tracing::info!(
+            %cluster, member, dir = %Escaped(&dir), "opened without data: asks the seeds"
+        );
         return;
     };
     if let Some(torn) = &storage.truncated {
         let path = torn.path.display();
         let offset = torn.offset;
         let cause = torn.cause;
-        tracing::info!(%cluster, member, %path, offset, cause, "removed an incomplete log write");
+        tracing::info!(
+            %cluster, member, path = %Escaped(&path), offset, cause,
+            "removed an incomplete log write"
+        );
     }
     let revision = core.reader().revision();
     let (applied, _) = core.machine().applied();
-    tracing::info!(%cluster, member, %id, %dir, %revision, %applied, "opened the member");
+    tracing::info!(
+        %cluster, member, %id, dir = %Escaped(&dir), %revision, %applied, "opened the member"
+    );
 }
 
 fn limits(config: &Config) -> Limits {

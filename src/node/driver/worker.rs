@@ -7,6 +7,7 @@ use super::disk_io::{
     AMPLE_MARGINS, SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections,
 };
 use super::restore::read_snapshot;
+use crate::base::escaped::Escaped;
 use crate::base::ids::NodeId;
 use crate::cluster::envelope::{FetchedRecords, MAX_FETCHED_RECORDS};
 use crate::cluster::io::{Input, Output, RecordsRead, ReplicaInput, SnapshotFile, SnapshotInput};
@@ -105,7 +106,10 @@ impl SnapshotWorker {
                     Ok(bytes) => SnapshotInput::ChunkRead { to, transfer, offset, bytes }.into(),
                     Err(error) => {
                         // After this report, the leader sends a newer snapshot.
-                        tracing::debug!(%error, "a snapshot was deleted while it was being sent");
+                        tracing::debug!(
+                            error = %Escaped(&error),
+                            "a snapshot was deleted while it was being sent"
+                        );
                         SnapshotInput::ChunkLost { to, transfer }.into()
                     }
                 }))
@@ -139,7 +143,9 @@ impl SnapshotWorker {
                 // A failure is tolerable: after a restart, the other members must then detect again
                 // that this directory is an old copy.
                 if let Err(error) = self.dirs.mark_outdated(id) {
-                    tracing::debug!(%error, "cannot mark the data directory as an old copy");
+                    tracing::debug!(
+                        error = %Escaped(&error), "cannot mark the data directory as an old copy"
+                    );
                 }
                 Ok(Some(MemberInput::Marked.into()))
             }
@@ -147,7 +153,9 @@ impl SnapshotWorker {
                 // A failure is tolerable: after a restart, the leader tells this node again if the
                 // original still runs.
                 if let Err(error) = self.dirs.mark_copy() {
-                    tracing::debug!(%error, "cannot mark the data directory as a copy");
+                    tracing::debug!(
+                        error = %Escaped(&error), "cannot mark the data directory as a copy"
+                    );
                 }
                 Ok(None)
             }
@@ -155,7 +163,9 @@ impl SnapshotWorker {
                 // A failure is tolerable: after a restart, a state check must then detect the
                 // divergence again.
                 if let Err(error) = self.dirs.mark_diverged(id) {
-                    tracing::debug!(%error, "cannot mark the data directory as diverged");
+                    tracing::debug!(
+                        error = %Escaped(&error), "cannot mark the data directory as diverged"
+                    );
                     self.unrecorded_divergence = Some(id);
                 }
                 Ok(Some(MemberInput::Marked.into()))
@@ -164,14 +174,18 @@ impl SnapshotWorker {
                 // A failure is tolerable: after a restart, the log or the snapshot of the leader
                 // shows the difference again.
                 if let Err(error) = self.dirs.mark_forked(id) {
-                    tracing::debug!(%error, "cannot mark the data directory as forked");
+                    tracing::debug!(
+                        error = %Escaped(&error), "cannot mark the data directory as forked"
+                    );
                 }
                 Ok(Some(MemberInput::Marked.into()))
             }
             Output::ForgetHealing => {
                 // If this fails, the next boot tries again.
                 if let Err(error) = self.dirs.set_healed(false) {
-                    tracing::debug!(%error, "cannot remove the mark of the last healing");
+                    tracing::debug!(
+                        error = %Escaped(&error), "cannot remove the mark of the last healing"
+                    );
                 }
                 Ok(None)
             }

@@ -49,6 +49,7 @@ pub use self::load::LoadError;
 pub use self::save::Pause;
 pub(super) use self::verify::ListedFiles;
 use super::{DirFormat, SnapshotHeader, SnapshotStore, corrupt_error, io_context};
+use crate::base::escaped::Escaped;
 use crate::base::ids::Revision;
 use crate::base::vec_map::VecMap;
 use crate::base::vfs::Vfs;
@@ -146,7 +147,7 @@ impl SnapshotStore {
     /// records. Snapshots that are being sent or installed stay.
     pub fn remove_unused(&self, max_old_bytes: u64) {
         if let Err(error) = self.try_remove_unused(max_old_bytes) {
-            tracing::debug!(%error, "unused history files are removed later");
+            tracing::debug!(error = %Escaped(&error), "unused history files are removed later");
         }
     }
 

@@ -16,6 +16,7 @@ use super::directory::HistoryDir;
 use super::file::HistoryFile;
 use super::format::FILE_BYTES;
 use super::writer::HistoryWriter;
+use crate::base::escaped::Escaped;
 use crate::error::{ErrorKind, Result};
 use crate::mvcc::{HistoryPart, PinnedHistory, Position, PositionCursor, Record};
 
@@ -95,7 +96,7 @@ pub(super) fn save(
                 }
                 Err(error) if error.kind() == ErrorKind::Closed => return Err(error),
                 Err(error) => {
-                    tracing::debug!(%error, "a history file is rewritten later");
+                    tracing::debug!(error = %Escaped(&error), "a history file is rewritten later");
                     is_rewrite_overdue |= run.iter().any(|old| old.file.is_corrupt());
                 }
             }

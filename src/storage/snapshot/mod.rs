@@ -44,6 +44,7 @@ use parking_lot::Mutex;
 
 use super::{HistoryStore, StateReceiver, corrupt_error, io_context, io_error, list};
 use crate::base::entry::{LogPosition, Section, SnapshotMetadata};
+use crate::base::escaped::Escaped;
 use crate::base::format::Format;
 use crate::base::ids::{ClusterId, Index, Term};
 use crate::base::vec_map::{VecMap, VecSet};
@@ -252,12 +253,14 @@ impl SnapshotStore {
         }
 
         for path in not_installed {
-            tracing::warn!(path = %path.display(), "a snapshot that the log lacks is removed");
+            tracing::warn!(
+                path = %Escaped(path.display()), "a snapshot that the log lacks is removed"
+            );
             inner.vfs.remove(&path).map_err(io_context("remove", &path))?;
         }
         inner.state.lock().broken = corrupt_files.len() as u64;
         for (path, error) in corrupt_files {
-            tracing::warn!(%error, "a corrupt snapshot is renamed to *.broken");
+            tracing::warn!(error = %Escaped(&error), "a corrupt snapshot is renamed to *.broken");
             let broken_path = path.with_extension("broken");
             inner.vfs.rename(&path, &broken_path).map_err(io_context("rename", &path))?;
         }
@@ -449,7 +452,10 @@ impl SnapshotDir {
             let path = self.path(key);
             match self.vfs.discard(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, path = %path.display(), "cannot remove a snapshot");
+                    tracing::warn!(
+                        error = %Escaped(&error), path = %Escaped(path.display()),
+                        "cannot remove a snapshot"
+                    );
                     self.state.lock().infos.insert(key, info);
                     return;
                 }

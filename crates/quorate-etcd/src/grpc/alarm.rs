@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate::members::MemberList;
 use quorate::txn::TxnResponse;
-use quorate::{Compare, ErrorKind, KeyRange, Node, NodeId, Op, Store};
+use quorate::{Compare, ErrorKind, Escaped, KeyRange, Node, NodeId, Op, Store};
 
 use super::Services;
 use super::error::EtcdError;
@@ -85,7 +85,10 @@ impl Services {
         {
             // If this fails, the next rejected write tries again.
             if raise_alarm(&self.store, id).await.is_ok() {
-                tracing::warn!(%error, "raised the alarm NOSPACE: free space, then disarm it");
+                tracing::warn!(
+                    error = %Escaped(&error),
+                    "raised the alarm NOSPACE: free space, then disarm it"
+                );
             }
         }
         error.into()

@@ -10,7 +10,7 @@
 
 use axum::http::Uri;
 use quorate::members::{MemberInfo, MemberList, MemberRole};
-use quorate::{ErrorKind, Node, NodeId, WriteOutcome};
+use quorate::{ErrorKind, Escaped, Node, NodeId, WriteOutcome};
 use tonic::{Request, Response};
 
 use super::error::{EtcdError, status};
@@ -216,7 +216,7 @@ impl Services {
 /// member did not respond in time.
 fn change_error(error: quorate::Error, unresponsive: EtcdError) -> EtcdError {
     // Log the reason for the operator, because the client gets only the fixed text of etcd.
-    tracing::warn!(%error, "a change of the members has failed");
+    tracing::warn!(error = %Escaped(&error), "a change of the members has failed");
     match error.kind() {
         ErrorKind::Unavailable if error.outcome() == WriteOutcome::NotApplied => unresponsive,
         ErrorKind::Invalid => EtcdError::BadMemberUrls,

@@ -1,7 +1,7 @@
 //! The errors of etcd. Clients recognize them by their texts, so these must not change.
 
 use quorate::watch::WatchEnd;
-use quorate::{ErrorKind, WriteOutcome};
+use quorate::{ErrorKind, Escaped, WriteOutcome};
 use tonic::{Code, Status};
 
 macro_rules! etcd_errors {
@@ -127,7 +127,7 @@ impl EtcdError {
 impl From<quorate::Error> for EtcdError {
     fn from(error: quorate::Error) -> Self {
         // Log the details, because the client gets only the fixed text of etcd.
-        tracing::debug!(%error, "a call has failed");
+        tracing::debug!(error = %Escaped(&error), "a call has failed");
         match error.kind() {
             ErrorKind::Compacted(_) => Self::Compacted,
             ErrorKind::FutureRevision(_) => Self::FutureRevision,

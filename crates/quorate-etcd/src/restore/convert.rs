@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use quorate::backup::BackupHead;
-use quorate::{Backup, ErrorKind, NodeId};
+use quorate::{Backup, ErrorKind, Escaped, NodeId};
 use quorate_etcd::database::{self, AUTH_ATTRIBUTE, DatabaseReader, USER_ATTRIBUTES};
 use quorate_etcd::grpc::{alarm_attribute, prepare_restored_users, snapshot};
 
@@ -57,8 +57,7 @@ fn warn_of_large_values(reader: &mut DatabaseReader<File>) -> Result<()> {
     if let Some((bytes, key)) = largest.filter(|(bytes, _)| *bytes > LARGE_VALUE_BYTES) {
         let key = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
         tracing::warn!(
-            %key,
-            bytes,
+            key = %Escaped(&key), bytes,
             "a request with this value can exceed the default limit: raise `max_request_bytes`"
         );
     }

@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use quorate::Escaped;
 use quorate_etcd::grpc::{CertificateUser, ClientConnection};
 use quorate_tcp::internals::{
     ClientAdmission, LogRateLimit, PeerCertificate, Socket, SocketListener, TlsContext,
@@ -55,7 +56,7 @@ pub(crate) async fn accept(listener: &SocketListener) -> (Socket, SocketAddr) {
             Ok(accepted) => return accepted,
             Err(error) => {
                 let retries = retries.get_or_insert_with(|| {
-                    tracing::warn!(%error, "cannot accept connections");
+                    tracing::warn!(error = %Escaped(&error), "cannot accept connections");
                     interval(ACCEPT_RETRY_INTERVAL)
                 });
                 retries.tick().await;
@@ -199,7 +200,9 @@ impl HttpListener {
             return;
         }
         if self.rejection_log.allows_event() {
-            tracing::warn!(%remote, %error, "rejected the connection of a client");
+            tracing::warn!(
+                %remote, error = %Escaped(&error), "rejected the connection of a client"
+            );
         }
         if let Some(mut socket) = rejected {
             // Read and discard the client's data before closing. With TLS 1.3, the client is
@@ -243,7 +246,9 @@ impl HttpListener {
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%remote, %error, "the connection of a client has failed");
+            tracing::debug!(
+                %remote, error = %Escaped(&error), "the connection of a client has failed"
+            );
         }
     }
 }

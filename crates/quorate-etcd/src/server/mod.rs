@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use quorate::{ErrorKind, Node, NodeId};
+use quorate::{ErrorKind, Escaped, Node, NodeId};
 use quorate_etcd::grpc;
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
@@ -92,7 +92,9 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         let is_for_clients = purpose != PortPurpose::Metrics;
         let slots = Arc::clone(if is_for_clients { &client_slots } else { &metrics_slots });
         let tls = tls.clone().filter(|_| url.is_https);
-        tracing::info!(%url, address = %socket.local_addr()?, "listening for clients");
+        tracing::info!(
+            url = %Escaped(&url), address = %Escaped(socket.local_addr()?), "listening for clients"
+        );
         let listener =
             HttpListener::new(routes.of_port(purpose, tls.is_some()), tls, settings.connection);
         let availability = Arc::clone(&availability);
@@ -163,10 +165,10 @@ async fn announce(node: &Node, settings: &ServerSettings) -> NodeId {
             Ok(id) => return id,
             // The store is full. Admit clients anyway, because only they can free space.
             Err(error) if error.kind() == ErrorKind::NoSpace => {
-                tracing::warn!(%error, "cannot publish advertise-client-urls");
+                tracing::warn!(error = %Escaped(&error), "cannot publish advertise-client-urls");
                 return node.id();
             }
-            Err(error) => tracing::warn!(%error, "the member is not ready yet"),
+            Err(error) => tracing::warn!(error = %Escaped(&error), "the member is not ready yet"),
         }
     }
 }

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
 use quorate::members::MemberInfo;
-use quorate::{Node, NodeId, Peer};
+use quorate::{Escaped, Node, NodeId, Peer};
 use quorate_etcd::grpc::advertised_peer_urls;
 use quorate_tcp::Tls;
 use quorate_tcp::internals::AddressCheck;
@@ -87,7 +87,7 @@ impl PendingMove {
             let was_logged = self.is_logged.swap(true, Ordering::Relaxed);
             if !was_logged {
                 tracing::warn!(
-                    peer, urls, %reason,
+                    peer, urls, reason = %Escaped(&reason),
                     "a member does not answer at its new peer URLs yet: its former ones stay in use"
                 );
             }
@@ -97,7 +97,9 @@ impl PendingMove {
             Ok(true) => tracing::info!(peer, urls, "a member has moved to its new peer URLs"),
             // Another update has changed the address meanwhile.
             Ok(false) => {}
-            Err(error) => tracing::warn!(peer, %error, "cannot remove the former peer URLs"),
+            Err(error) => tracing::warn!(
+                peer, error = %Escaped(&error), "cannot remove the former peer URLs"
+            ),
         }
     }
 }

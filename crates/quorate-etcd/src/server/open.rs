@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate::members::MemberState;
-use quorate::{Config, Node};
+use quorate::{Config, Escaped, Node};
 use quorate_etcd::grpc::advertised_peer_urls;
 use quorate_tcp::internals::{PeerListener, mixed_transport};
 use quorate_tcp::{TcpTransport, Tls};
@@ -163,7 +163,10 @@ fn bind_transport(
         let socket = match binder.bind(url) {
             // Take any free port, so that a user can try this program beside a running etcd.
             Err(error) if settings.is_standalone && is_in_use(&error) => {
-                tracing::warn!(%url, "the peer URL is in use: set listen-peer-urls to add members");
+                tracing::warn!(
+                    url = %Escaped(&url),
+                    "the peer URL is in use: set listen-peer-urls to add members"
+                );
                 binder.bind(&Url { port: 0, ..url.clone() })
             }
             result => result,

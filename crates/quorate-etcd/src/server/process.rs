@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use quorate::Escaped;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -25,7 +26,7 @@ pub(crate) fn notify_ready() {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let send = |address| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address);
     if let Err(error) = socket_address(&name).and_then(send) {
-        tracing::warn!(%error, "cannot notify systemd");
+        tracing::warn!(error = %Escaped(&error), "cannot notify systemd");
     }
 }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
+use quorate::Escaped;
 use quorate_tcp::internals::{AllowedNames, MemberNameCheck, TlsOptions};
 use tokio_rustls::rustls::SupportedCipherSuite;
 use tokio_rustls::rustls::crypto::aws_lc_rs::DEFAULT_CIPHER_SUITES;
@@ -27,7 +28,10 @@ impl TlsSettings {
         let mut settings = Self::new(values, "", "client-")?;
         let unused = unused_cipher_suites(values).join(", ");
         if !unused.is_empty() {
-            tracing::warn!("ignored the cipher-suites that this program does not have: {unused}");
+            tracing::warn!(
+                "ignored the cipher-suites that this program does not have: {}",
+                Escaped(unused)
+            );
         }
         settings.options.protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(settings)

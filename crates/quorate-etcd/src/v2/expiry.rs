@@ -8,6 +8,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use quorate::Escaped;
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::Status;
 
@@ -49,7 +50,9 @@ pub(super) async fn run(api: Weak<V2Api>) {
             _ => continue,
         };
         if let Err(error) = api.expire_until(cutoff_ns.max(0)).await {
-            tracing::debug!(%error, "cannot delete the expired keys of the v2 API");
+            tracing::debug!(
+                error = %Escaped(&error), "cannot delete the expired keys of the v2 API"
+            );
         }
     }
 }

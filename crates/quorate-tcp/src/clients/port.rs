@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate::client::{ClientServer, Link};
-use quorate::{Access, ClusterId, Halted, Node, Store};
+use quorate::{Access, ClusterId, Escaped, Halted, Node, Store};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -103,7 +103,10 @@ impl ClientPort {
                         let cluster = self.cluster();
                         let member = &*self.member;
                         log_event(|| {
-                            tracing::warn!(%cluster, member, %error, "cannot accept connections");
+                            tracing::warn!(
+                                %cluster, member, error = %Escaped(&error),
+                                "cannot accept connections"
+                            );
                         });
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -224,7 +227,11 @@ impl ClientPort {
         if self.logged_rejections.allows_event(&format!("{} {reason}", remote.ip())) {
             let cluster = self.cluster();
             let member = &*self.member;
-            log_event(|| tracing::warn!(%cluster, member, %remote, %reason, "rejected a client"));
+            log_event(|| {
+                tracing::warn!(
+                    %cluster, member, %remote, reason = %Escaped(&reason), "rejected a client"
+                );
+            });
         }
     }
 

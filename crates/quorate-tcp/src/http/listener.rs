@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use quorate::Node;
+use quorate::{Escaped, Node};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -73,7 +73,9 @@ pub fn serve(
     let http = HttpListener::new(node, &runtime, public, private, None)?;
     let member = node.status().name;
     let dashboard = http.dashboard_url();
-    log_event(|| tracing::info!(member, %dashboard, "the dashboard is listening"));
+    log_event(|| {
+        tracing::info!(member, dashboard = %Escaped(&dashboard), "the dashboard is listening");
+    });
     Ok(http)
 }
 

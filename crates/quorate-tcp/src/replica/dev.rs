@@ -5,7 +5,7 @@
 
 use std::io;
 
-use quorate::{Config, Error, ErrorKind, LocalNetwork, Node, Result};
+use quorate::{Config, Error, ErrorKind, Escaped, LocalNetwork, Node, Result};
 
 use super::ReplicaSettings;
 use super::settings::{invalid, name_directory};
@@ -58,7 +58,9 @@ pub(super) async fn open_node(folder: &DevFolder, config: Config) -> Result<Node
     }
     let folder = folder.path().display();
     let member = node.status().name;
-    log_event(|| tracing::warn!(member, %folder, "dev mode: the data has no second copy"));
+    log_event(|| {
+        tracing::warn!(member, folder = %Escaped(&folder), "dev mode: the data has no second copy");
+    });
     Ok(node)
 }
 

@@ -32,7 +32,7 @@ use std::{fmt, io};
 
 use axum::Router;
 use futures_util::FutureExt;
-use quorate::{Config, Error, ErrorKind, Node, Result, Store};
+use quorate::{Config, Error, ErrorKind, Escaped, Node, Result, Store};
 
 use self::memory::with_default_budget;
 pub use self::roles::{Roles, Task};
@@ -166,7 +166,7 @@ impl Replica {
         log_event(|| {
             tracing::info!(
                 member = name, clients = %clients.local_addr(), probes = %http.probes_addr(),
-                dashboard = %http.dashboard_url(), "the replica is listening"
+                dashboard = %Escaped(http.dashboard_url()), "the replica is listening"
             );
         });
         let task = supervise(&runtime, &node, &supervisor, stop_delay);

@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate::Escaped;
 use quorate::alarm::{Alarm, AlarmKind, AlarmSource};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -251,7 +252,8 @@ impl CertificateFiles {
                 for error in files.read(&mut last_read, UnixTime::now()) {
                     log_event(|| {
                         tracing::warn!(
-                            %error, "cannot load the certificates: using the previous ones"
+                            error = %Escaped(&error),
+                            "cannot load the certificates: using the previous ones"
                         );
                     });
                 }
@@ -457,9 +459,13 @@ fn report_expiry(
         let not_after = date(due.not_after);
         log_event(|| {
             if due.days_left < 0 {
-                tracing::error!(%file, %not_after, "a certificate has expired: replace it");
+                tracing::error!(
+                    file = %Escaped(&file), %not_after, "a certificate has expired: replace it"
+                );
             } else {
-                tracing::warn!(%file, %not_after, "a certificate expires soon: replace it");
+                tracing::warn!(
+                    file = %Escaped(&file), %not_after, "a certificate expires soon: replace it"
+                );
             }
         });
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate::Escaped;
 
 use crate::logging::log_event;
 
@@ -39,7 +40,10 @@ impl OldConnections {
         drop(entries);
         if connections > 0 {
             log_event(|| {
-                tracing::warn!(connections, %peers, "connections still need the old authority");
+                tracing::warn!(
+                    connections, peers = %Escaped(&peers),
+                    "connections still need the old authority"
+                );
             });
         }
     }

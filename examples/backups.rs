@@ -30,7 +30,7 @@ async fn back_up(node: &Node, dir: &Path, interval: Duration) -> Fallible {
     let jobs = store.queue("backups");
     let schedule = store.schedules().run([Schedule::every("backup", interval, jobs.enqueue(""))]);
     let worker = jobs.work(async |_job| {
-        // The files are numbered, because clocks can go back, and so can tokens after a restore.
+        // The files are numbered, because clocks can go back.
         let mut numbers = Vec::new();
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name().to_string_lossy().into_owned();

@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::call::{Call, LazyCall, impl_call};
 use crate::api::Store;
 use crate::base::ids::Revision;
+use crate::base::wall_clock::since_epoch;
 use crate::error::{Error, Result};
+use crate::mvcc::IntoBytes;
 use crate::requests::{InitialData, Request};
 
 /// The limit of [`Bootstrap::above_revision`]. A cluster that begins there has 3 * 10^17 revisions
@@ -31,45 +33,55 @@ const MAX_ABOVE_REVISION: u64 = 2_000_000_000_000_000_000;
 #[derive(Debug)]
 #[must_use = "calls do nothing unless you `.await` them or call `wait`"]
 pub struct Bootstrap {
-    call: LazyCall<Revision, ()>,
+    call: LazyCall<InitialData, ()>,
 }
 
 impl Bootstrap {
     pub(crate) fn new(store: &Store, backup: Result<Option<PathBuf>>) -> Self {
         let store = store.clone();
-        let make = move |above_revision| bootstrap(&store, backup, above_revision);
-        Self { call: LazyCall::new(Revision::default(), make) }
+        let make = move |data| {
+            let now = Some(since_epoch());
+            bootstrap(&store, backup.map(|backup| InitialData { backup, now, ..data }))
+        };
+        Self { call: LazyCall::new(InitialData::default(), make) }
     }
 
     /// Makes all new revisions and fencing tokens of the cluster higher than `revision`.
     ///
     /// Use this if another system has stored fencing tokens of an earlier store, and rejects lower
-    /// ones. That store can be an etcd, or a cluster that has started from the same backup. If it
-    /// still runs, add a margin for its later writes.
+    /// ones. If that store still runs, add a margin for its later writes.
     ///
     /// The skipped revisions count as compacted. The keys of a backup keep their revisions, and
-    /// this option never lowers the revision at which a restore begins.
+    /// this option never lowers the revision at which a restore begins. If `revision` is at least
+    /// the backup's revision, the restore also works with an implausible clock.
     ///
     /// The call fails as [`is_invalid`](Error::is_invalid) if `revision` exceeds 2 * 10^18. So
     /// all tokens fit into a signed 64-bit integer, with room for later restores.
     #[doc(alias = "bump-revision")]
     pub fn above_revision(mut self, revision: Revision) -> Self {
-        self.call.change_options(|above_revision| *above_revision = revision);
+        self.call.change_options(|data| data.above_revision = revision);
+        self
+    }
+
+    /// Sets an attribute in the first state of the cluster.
+    ///
+    /// This is unstable: it exists for `quorate-etcd`.
+    #[doc(hidden)]
+    pub fn attribute(mut self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
+        self.call.change_options(|data| {
+            data.attributes.insert(key.into_bytes(), Some(value.into_bytes()));
+        });
         self
     }
 }
 
 impl_call!(Bootstrap -> ());
 
-/// Creates the call. `backup` is the path of a backup if there is one, or why it is invalid.
-pub(crate) fn bootstrap(
-    store: &Store,
-    backup: Result<Option<PathBuf>>,
-    above_revision: Revision,
-) -> Call<()> {
+/// Creates the call. `data` is an error if the path of the backup is invalid.
+pub(crate) fn bootstrap(store: &Store, data: Result<InitialData>) -> Call<()> {
     let call = Call::new(store, async move |context| {
-        check_above_revision(above_revision)?;
-        let data = InitialData { backup: backup?, above_revision };
+        let data = data?;
+        check_above_revision(data.above_revision)?;
         context.store.start(Request::Bootstrap(data), Duration::MAX)?.await?;
         Ok(())
     });

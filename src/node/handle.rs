@@ -16,6 +16,7 @@ use crate::api::{
 };
 use crate::base::alarm::{Alarm, AlarmSource};
 use crate::base::application_code::panic_text;
+use crate::base::escaped::Escaped;
 use crate::base::ids::NodeId;
 use crate::base::status::Status;
 use crate::base::sync::atomic::Ordering;
@@ -179,7 +180,8 @@ impl Node {
     /// # Errors
     ///
     /// The errors of [`bootstrap`](Self::bootstrap) and of [`Backup::read`]. After the latter,
-    /// nothing has changed.
+    /// nothing has changed. The call also fails as [`is_invalid`](Error::is_invalid) if the wall
+    /// clock is [implausible](crate::guides::backup_files#restoring-twice).
     #[doc(alias("snapshot restore", "restore"))]
     pub fn bootstrap_from(&self, backup: impl AsRef<Path>) -> Bootstrap {
         Bootstrap::new(&self.store(), absolute(backup.as_ref()).map(Some))
@@ -372,9 +374,9 @@ impl Node {
     /// it. With [`Config::vfs`] the backup is written to that file system.
     ///
     /// A cluster that starts from the backup has all live keys with their leases, and each lease
-    /// keeps its remaining time. The revision of the new cluster is 1,000,000,000,000 higher, and
-    /// all earlier revisions are compacted. The new cluster therefore never reuses a revision or
-    /// fencing token of the old one, and watchers and caches of the old cluster detect the change.
+    /// keeps its remaining time. Its revision jumps ahead with the wall clock, and all earlier
+    /// revisions are compacted. So it reuses no revision or fencing token of the old cluster or of
+    /// an earlier restore, and watchers and caches of the old cluster detect the change.
     /// Locks and leaderships are held until their leases expire. See the
     /// [guide to backups](crate::guides::backups).
     ///
@@ -662,7 +664,10 @@ impl Drop for NodeOwner {
             tracing::warn!(%cluster, member, "dropping a node with sessions: close it first");
         }
         if let Err(error) = self.shared.shut_down(self.shared.clock.now().after(timeout)) {
-            tracing::warn!(%cluster, member, %error, "a dropped node did not shut down in time");
+            tracing::warn!(
+                %cluster, member, error = %Escaped(&error),
+                "a dropped node did not shut down in time"
+            );
         }
     }
 }

@@ -14,7 +14,9 @@ use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::requests::{LeaseOpened, LeaseOpening, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
-use crate::state_machine::{COMMAND_HEADER_BYTES, CommandResponse, KeyIdentity, Turn, TurnQuery};
+use crate::state_machine::{
+    AttributeChanges, COMMAND_HEADER_BYTES, CommandResponse, KeyIdentity, Turn, TurnQuery,
+};
 
 /// What the store of a new cluster begins with. The default is an empty store at revision 1.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +25,11 @@ pub struct InitialData {
     pub backup: Option<PathBuf>,
     /// The revision of the store begins above this one.
     pub above_revision: Revision,
+    /// The time of the call since the Unix epoch, from which a restore derives its first revision.
+    /// It is `None` in a simulation.
+    pub now: Option<Duration>,
+    /// Changes to the attributes.
+    pub attributes: AttributeChanges,
 }
 
 /// A request from a handle to its backend.

@@ -86,6 +86,7 @@ mod processes;
 pub mod queue;
 pub mod reserved;
 mod response_codec;
+mod restore;
 mod restriction;
 mod state_snapshot;
 #[cfg(test)]
@@ -146,12 +147,6 @@ use lease::LeaseTable;
 use queue::JobIndex;
 use txn::StubValues;
 use unfinished::{CommandProgress, UnfinishedCommand};
-
-/// How far a restore from a backup advances the revision and the log index.
-///
-/// This is more than a cluster can write between the backup and the restore: at 100,000 entries a
-/// second, that many entries take 115 days.
-pub const RESTORE_BUMP: u64 = 1_000_000_000_000;
 
 /// The initial state of a new cluster. The default is for a member that has no state yet.
 #[derive(Clone, Debug, Default)]
@@ -324,26 +319,6 @@ impl StateMachine {
     /// Sets the history files, after a snapshot of this state has become durable.
     pub fn set_files(&mut self, files: Arc<dyn ValueFiles>) {
         self.mvcc.set_files(files);
-    }
-
-    /// Moves the keys, leases and attributes into a new cluster, without members and windows.
-    ///
-    /// The revision and the log index advance by [`RESTORE_BUMP`]. So the new cluster never reuses
-    /// a revision, fencing token or generated lease id that the old cluster may have issued after
-    /// the backup. Fencing tokens are revisions, and generated lease ids are derived from log
-    /// indexes.
-    pub fn into_cluster(mut self, genesis: Genesis) -> Result<Self> {
-        let (index, term) = self.applied();
-        if self.unfinished.is_some() {
-            return Err(Error::corrupt("a backup has no unfinished command"));
-        }
-        self.mvcc.skip_revisions(RESTORE_BUMP)?;
-        let mut restored = Self { mvcc: self.mvcc, jobs: self.jobs, ..Self::new(genesis) };
-        restored.state.format = restored.state.format.max(self.state.format);
-        restored.state.leases = self.state.leases;
-        restored.state.attributes = self.state.attributes;
-        restored.set_applied(Index::new(index.get() + RESTORE_BUMP), term);
-        Ok(restored)
     }
 
     /// Raises the revision of a new cluster above `revision`, unless it is already higher.

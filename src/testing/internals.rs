@@ -153,7 +153,8 @@ pub fn transfer_leader(backend: &Arc<dyn Backend>, to: NodeId) -> Call<()> {
 }
 
 pub fn bootstrap(backend: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
-    crate::api::bootstrap(&Store::new(Arc::clone(backend)), Ok(backup), crate::Revision::default())
+    let data = InitialData { backup, ..InitialData::default() };
+    crate::api::bootstrap(&Store::new(Arc::clone(backend)), Ok(data))
 }
 
 /// Puts a key on one member only, as a bug would.

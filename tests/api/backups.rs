@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
@@ -74,6 +74,56 @@ fn a_cluster_begins_with_a_backup() {
     assert!(third.store_at(0).get("a").wait().unwrap().header.revision > late);
 }
 
+/// `SNP-9`, `SNP-10`: each restore begins above what the earlier ones could have issued.
+#[test]
+fn no_restore_repeats_the_tokens_or_ids_of_an_earlier_one() {
+    let old = open(1);
+    old.at(0).backup(old.path("original")).wait().unwrap();
+    let restored = open_restored(1, &old.path("original"));
+    restored.at(0).backup(old.path("just restored")).wait().unwrap();
+
+    let mut earlier: Vec<(Instant, u64)> = Vec::new();
+    let mut leases = Vec::new();
+    let mut jobs = Vec::new();
+    for name in ["original", "original", "just restored", "just restored", "original"] {
+        let began_at = Instant::now();
+        let new = open_restored(1, &old.path(name));
+        let store = new.store_at(0);
+        let token = store.lock("l").acquire().wait().unwrap().token().get();
+        for (issued_at, issued) in &earlier {
+            let writes = (began_at - *issued_at).as_micros() / 10;
+            assert!(u128::from(token) > u128::from(*issued) + writes, "{name}: {token}, {issued}");
+        }
+        assert!(token < 1 << 53);
+        earlier.push((Instant::now(), token));
+
+        let lease = store.grant(TTL).wait().unwrap().id;
+        let job = store.queue("q").enqueue("").wait().unwrap().id;
+        assert!(!leases.contains(&lease) && !jobs.contains(&job), "{name}: {lease}, {job}");
+        leases.push(lease);
+        jobs.push(job);
+    }
+}
+
+/// `SNP-12`: the backup is from a cluster that was restored later than the time of this clock.
+#[test]
+fn a_clock_that_is_behind_the_backup_needs_a_revision_to_begin_above() {
+    let new = prepare(1, |_, config| config.bootstrap_if_all_empty(false));
+    let path = &new.path("backup");
+    let future = 400_000_000_000_000;
+    let mut head = quorate::backup::BackupHead::new(Revision::new(future));
+    head.applied = quorate::Index::new(future);
+    Backup::write(path, &head, []).unwrap();
+    new.start(0).wait().unwrap();
+
+    let error = new.at(0).bootstrap_from(path).wait().unwrap_err();
+    assert!(error.is_invalid(), "{error}");
+    assert_says(&error, "correct the clock");
+    assert_no_data(&new.dir(0));
+    new.at(0).bootstrap_from(path).above_revision(head.revision).wait().unwrap();
+    assert!(new.store_at(0).get("a").wait().unwrap().header.revision > head.revision);
+}
+
 /// `SNP-5`, `BST-1`: the new cluster has another id, and needs the file only once.
 #[test]
 fn only_an_empty_directory_uses_the_backup() {
@@ -128,19 +178,19 @@ fn a_second_backup_changes_nothing() {
 /// `SNP-17`
 #[test]
 fn a_new_cluster_begins_above_a_given_revision() {
-    const BUMP: u64 = 1_000_000_000_000;
-    const LIMIT: u64 = 2_000_000 * BUMP;
+    const HIGH: u64 = 1 << 52;
+    const LIMIT: u64 = 2_000_000_000_000_000_000;
     let old = open(1);
     old.store_at(0).put("a", "old").wait().unwrap();
     old.at(0).backup(old.path("backup")).wait().unwrap();
 
     for (has_backup, above, expected) in [
-        (false, 0, 1),
-        (false, 1, 2),
-        (false, LIMIT, LIMIT + 1),
-        (true, 7, BUMP + 2),
-        (true, BUMP + 2, BUMP + 3),
-        (true, LIMIT, LIMIT + 1),
+        (false, 0, 1..=1),
+        (false, 1, 2..=2),
+        (false, LIMIT, LIMIT + 1..=LIMIT + 1),
+        (true, 7, 1_000_000_000_000..=HIGH),
+        (true, HIGH, HIGH + 1..=HIGH + 1),
+        (true, LIMIT, LIMIT + 1..=LIMIT + 1),
     ] {
         let new = prepare(2, |_, config| config.bootstrap_if_all_empty(false));
         start_all(&new, 2);
@@ -158,17 +208,19 @@ fn a_new_cluster_begins_above_a_given_revision() {
         }
         bootstrap(above).unwrap();
         wait_for_bootstrap(&new);
+        let first = new.store_at(0).get("a").wait().unwrap().header.revision.get();
+        assert!(expected.contains(&first), "{first} above {above}");
 
         // The revision is durable, and the member that has joined has it too.
         new.stop(0).wait().unwrap();
         new.start(0).wait().unwrap();
         for store in [new.store_at(0), new.store_at(1)] {
             let read = store.get("a").wait().unwrap();
-            assert_eq!(read.header.revision.get(), expected, "above {above}");
+            assert_eq!(read.header.revision.get(), first, "above {above}");
             assert_eq!(read.kv.map(|kv| kv.mod_revision().get()), has_backup.then_some(2));
         }
         let guard = new.store_at(1).lock("l").acquire().wait().unwrap();
-        assert_eq!(guard.token().get(), expected + 1);
+        assert_eq!(guard.token().get(), first + 1);
         new.at(0).backup(new.path("later")).wait().unwrap();
         Backup::read(new.path("later")).wait().unwrap();
     }

@@ -445,14 +445,14 @@ fn all_members_are_lost_and_restored(cluster: &mut Deployment) {
     cluster.check_as("worker", "bootstrap --node b --from saved", 3, "administration");
     assert!(!data.join("upload").exists() && !data.join("identity").exists());
     let notes = cluster.check(
-        "bootstrap --node b --from saved --above-revision 5000000000000",
+        "bootstrap --node b --from saved --above-revision 5000000000000000",
         0,
         "b has bootstrapped",
     );
     assert!(notes.contains("since the backup can run again"), "{notes}");
     cluster.wait_for("members --json", r#""role":"voter""#, 3);
     cluster.check("get color", 0, "green");
-    cluster.check("put color red --json", 0, r#""revision":500000000000"#);
+    cluster.check("put color red --json", 0, r#""revision":500000000000000"#);
     cluster.check("locks --json", 0, r#""held_longer":true"#);
     cluster.check("members remove c --yes", 0, "");
     cluster.check("completions bash", 0, "set-voters");

@@ -124,8 +124,17 @@ def etcd_continues_our_snapshot_and_we_continue_its(server, release):
             release.restore(back, file, program=None if back.is_etcd else [server])
             back.start(FAST)
             revision, kvs = release.read(etcd)
-            expect(release.read(back), (revision + (0 if back.is_etcd else SKIPPED), kvs))
+            expect_restored(release, back, revision, kvs)
             expect(release.leases(back), {})
+
+
+def expect_restored(release: Release, cluster: Cluster, revision: int, kvs: object) -> int:
+    """Checks the data of a restore, and returns its revision. Only etcd keeps the revision."""
+    found: int
+    found, found_kvs = release.read(cluster)
+    expect(found_kvs, kvs)
+    expect(found == revision if cluster.is_etcd else found > revision + SKIPPED, True)
+    return found
 
 
 def three_directories_of_its_restore_start_as_they_are(server, release):
@@ -158,8 +167,7 @@ def its_restore_of_our_snapshot_starts_with_a_wal_dir(server, release):
         program = [release.etcdutl, "snapshot"] if bump else None
         release.restore(new, release.save(old), [f"--wal-dir={wal}", *flags], program)
         new.start(FAST | {"wal-dir": wal})
-        revision = 7 + bump + (0 if new.is_etcd else SKIPPED)
-        expect(release.read(new), (revision, release.read(old)[1]))
+        revision = expect_restored(release, new, 7 + bump, release.read(old)[1])
         if not new.is_etcd:
             # The revision is now that of a compaction, and no version has it.
             with Cluster(release.etcd, size=1, tls=False) as etcd:

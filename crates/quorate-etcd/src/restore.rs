@@ -27,9 +27,6 @@ use crate::directory::{MemberPaths, find_files};
 use crate::server::CLOSE_TIMEOUT;
 use crate::settings::{MemberSettings, SettingValues};
 
-/// The number of revisions that a cluster skips when it starts from a backup.
-const REVISION_BUMP: u64 = 1_000_000_000_000;
-
 /// The election timeout of the temporary node that a restore runs without a network. It is short,
 /// because bootstrapping a cluster waits two timeouts for the other members.
 const OFFLINE_ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
@@ -37,13 +34,12 @@ const OFFLINE_ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
 /// The file in the data directory that contains the [`RestoreMark`].
 pub(crate) const MARK_FILE: &str = "restored";
 
-/// The attribute that records which restore the running cluster began from. Its value is that
-/// restore's [`RestoreMark`].
+/// The attribute that records which snapshot a cluster began from. Its value is the snapshot's
+/// revision.
 const ORIGIN_ATTRIBUTE: &str = "origin";
 
 pub(crate) async fn run(file: &str, values: &SettingValues) -> Result<()> {
     let bump: u64 = values.number("bump-revision")?;
-    ensure!(bump <= REVISION_BUMP, "bump-revision is {bump}: it must be at most {REVISION_BUMP}");
     let member = MemberSettings::new(values)?;
     member.config().address(member.listed_address()?).validate()?;
     let paths = MemberPaths::new(&member);
@@ -64,7 +60,7 @@ pub(crate) async fn run(file: &str, values: &SettingValues) -> Result<()> {
         skips_digest: values.is_true("skip-hash-check"),
         discards_auth: values.is_true("discard-auth"),
     };
-    let restored = restore_file(Path::new(file), &member, &paths.staging, options).await;
+    let restored = restore_file(Path::new(file), &member, &paths.staging, options, bump).await;
     if restored.is_err() {
         // Clean up. If the node's files cannot be removed, skip `end_restore`, so that the
         // directory stays marked as an incomplete restore.
@@ -88,6 +84,7 @@ async fn restore_file(
     member: &MemberSettings,
     staging: &Path,
     options: ConvertOptions,
+    bump: u64,
 ) -> Result<Backup> {
     let (path, backup) = if is_database(file)? {
         convert(file, staging, options).await?
@@ -97,48 +94,43 @@ async fn restore_file(
             || format!("cannot read {} as a snapshot of etcd or a backup", file.display());
         (file.to_owned(), Backup::read(file).await.with_context(failure)?)
     };
-    create_member(member, &path).await?;
+    create_member(member, &path, backup.revision, bump).await?;
     Ok(backup)
 }
 
 /// Fills a new member's directories from `backup`, by briefly running its node without a network.
-async fn create_member(member: &MemberSettings, backup: &Path) -> Result<()> {
+///
+/// `revision` is the revision of the backup. The new cluster skips at least `bump` revisions.
+async fn create_member(
+    member: &MemberSettings,
+    backup: &Path,
+    revision: Revision,
+    bump: u64,
+) -> Result<()> {
     let config = member
         .config()
         .address(member.listed_address()?)
         .election_timeout(OFFLINE_ELECTION_TIMEOUT)
         .heartbeat_interval(OFFLINE_ELECTION_TIMEOUT / 10);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
-    node.bootstrap_from(backup).await?;
-    let mark = RestoreMark::of_node(&node);
+    // Without a bump, pass no revision, so that the library refuses an implausible clock.
+    let above = if bump == 0 { 0 } else { revision.get().saturating_add(bump) };
+    let bootstrap = node.bootstrap_from(backup).above_revision(Revision::new(above));
+    bootstrap.attribute(ORIGIN_ATTRIBUTE, revision.to_string()).await?;
+    let mark = RestoreMark { cluster: node.status().cluster, revision };
     node.close(CLOSE_TIMEOUT).await?;
     let file = member.member_dir().join(MARK_FILE);
     let write = |mut file: File| file.write_all(mark.encode().as_bytes()).and(file.sync_all());
     File::create(&file).and_then(write).with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Logs whether the restore into `data_dir` took effect. Call this when the member is ready, but
-/// before it admits clients.
-///
-/// In a restored cluster, the first member to call this also stores the cluster's oldest revision
-/// in an attribute. No client has compacted yet, so the oldest revision is still the one at which
-/// the restore began the cluster.
+/// Logs whether the restore into `data_dir` took effect. Call this when the member is ready.
 pub(crate) async fn report_outcome(node: &Node, data_dir: &Path) -> quorate::Result<()> {
-    let current = RestoreMark::of_node(node);
-    let attributes = node.store().attributes();
-    let is_restored_cluster = current.revision.get() >= REVISION_BUMP;
-    let stored = if is_restored_cluster { attributes.get(ORIGIN_ATTRIBUTE).await? } else { None };
-    // Ignore an attribute that came with the backup: it describes the earlier cluster.
-    let stored = stored.and_then(|bytes| RestoreMark::decode(&bytes));
-    let stored = stored.filter(|origin| origin.cluster == current.cluster);
-    if let Some(mark) = RestoreMark::read(data_dir) {
-        mark.log_outcome(stored.unwrap_or(current));
-        // Ignore a failure: the next start then merely logs the outcome again.
-        let _ = fs::remove_file(data_dir.join(MARK_FILE));
-    }
-    if is_restored_cluster && stored.is_none() {
-        attributes.put(ORIGIN_ATTRIBUTE, current.encode()).await?;
-    }
+    let Some(mark) = RestoreMark::read(data_dir) else { return Ok(()) };
+    let origin = node.store().attributes().get(ORIGIN_ATTRIBUTE).await?;
+    mark.log_outcome(node.status().cluster, origin.as_deref());
+    // Ignore a failure: the next start then merely logs the outcome again.
+    let _ = fs::remove_file(data_dir.join(MARK_FILE));
     Ok(())
 }
 
@@ -147,18 +139,13 @@ pub(crate) async fn report_outcome(node: &Node, data_dir: &Path) -> quorate::Res
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoreMark {
     cluster: ClusterId,
-    /// The oldest revision of the cluster, which is the same for all restores of one backup.
+    /// The revision of the snapshot.
     revision: Revision,
 }
 
 impl RestoreMark {
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         Self::decode(&fs::read(data_dir.join(MARK_FILE)).ok()?)
-    }
-
-    fn of_node(node: &Node) -> Self {
-        let status = node.status();
-        Self { cluster: status.cluster, revision: status.store.compacted.unwrap_or_default() }
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
@@ -210,11 +197,12 @@ impl RestoreMark {
         }
     }
 
-    fn log_outcome(self, origin: Self) {
+    /// `cluster` is the cluster of the ready member, and `origin` its [`ORIGIN_ATTRIBUTE`].
+    fn log_outcome(self, cluster: ClusterId, origin: Option<&[u8]>) {
         let set_aside = format!("*.aside-{}", self.cluster);
-        if origin.cluster == self.cluster {
+        if cluster == self.cluster {
             tracing::info!("the restore is complete");
-        } else if origin.revision == self.revision {
+        } else if origin == Some(self.revision.to_string().as_bytes()) {
             tracing::info!(
                 set_aside,
                 "the restore is complete: this member has joined a cluster from the same snapshot, \

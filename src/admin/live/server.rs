@@ -14,7 +14,7 @@ use super::overview::{ScanLimits, scan};
 use super::pipe::{Pipe, PipeSide, pipe};
 use super::summary::NodeSummary;
 use crate::admin::stopped::{Rescue, StateQuery, StateRow, salvage};
-use crate::api::{Members, Store, bootstrap, check_above_revision, transfer_leader};
+use crate::api::{Bootstrap, Members, Store, bootstrap, check_above_revision, transfer_leader};
 use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
 use crate::base::sync::Mutex;
@@ -24,6 +24,7 @@ use crate::client::{
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 use crate::node::BlockingCall;
+use crate::requests::InitialData;
 use crate::requests::Response;
 use crate::transport::Lane;
 
@@ -162,7 +163,8 @@ impl AdminCall {
                 return Ok(AdminReply::Salvaged { backup, is_history_lost });
             }
             AdminRequest::Bootstrap { upload_bytes: None, above_revision } => {
-                bootstrap(&store, Ok(None), above_revision).wait()?;
+                let data = InitialData { above_revision, ..InitialData::default() };
+                bootstrap(&store, Ok(data)).wait()?;
             }
             AdminRequest::Bootstrap { upload_bytes: Some(bytes), above_revision } => {
                 self.bootstrap_from_upload(bytes, above_revision)?;
@@ -214,7 +216,8 @@ impl AdminCall {
         while !upload.is_complete() {
             upload.append(&self.pipe.receive::<Bytes>()?)?;
         }
-        bootstrap(&node.store(), Ok(Some(upload.path().to_owned())), above_revision).wait()
+        let backup = Ok(Some(upload.path().to_owned()));
+        Bootstrap::new(&node.store(), backup).above_revision(above_revision).wait()
     }
 }
 

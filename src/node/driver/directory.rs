@@ -19,12 +19,16 @@ use crate::storage::{
 /// This reads the bootstrap node's backup, if there is one, and changes no file.
 pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<StateMachine>> {
     let genesis = plan.genesis.clone();
-    let mut machine = match &plan.data.backup {
+    let data = &plan.data;
+    let mut machine = match &data.backup {
         _ if genesis.members.is_empty() => return Ok(None),
-        Some(path) => read_backup(vfs, path)?.machine.into_cluster(genesis)?,
+        Some(path) => {
+            read_backup(vfs, path)?.machine.into_cluster(data.now, genesis, data.above_revision)?
+        }
         None => StateMachine::new(genesis),
     };
-    machine.begin_above(plan.data.above_revision)?;
+    machine.begin_above(data.above_revision)?;
+    machine.begin_with_attributes(&data.attributes)?;
     Ok(Some(machine))
 }
 

@@ -14,6 +14,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use quorate::Escaped;
 
 use super::convert::{ConvertOptions, convert};
 use super::create_member;
@@ -89,16 +90,14 @@ async fn convert_directory(member: &MemberSettings, paths: &MemberPaths) -> Resu
     let renamed = log.with_file_name(RENAMED_SEGMENT);
     rename_file(log, &renamed)?;
     paths.remove_node()?;
-    create_member(&restored, &file).await?;
+    create_member(&restored, &file, backup.revision, 0).await?;
     paths.end_restore()?;
 
     let kept = paths.snap.join(CONVERTED_DATABASE);
     rename_file(&database, &kept)?;
     remove_file(&renamed)?;
     tracing::info!(
-        keys = backup.keys,
-        revision = %backup.revision,
-        original = %kept.display(),
+        keys = backup.keys, revision = %backup.revision, original = %Escaped(kept.display()),
         "converted the directory of a restored etcd: the original is no longer needed"
     );
     Ok(())

@@ -268,7 +268,7 @@ pub(crate) const RESTORE: &[Setting] = &[
     text("initial-advertise-peer-urls", "http://localhost:2380", "peer URLs of the member"),
     text("initial-cluster", "", "all members, as NAME=URL,.. (default: only this member)"),
     ignored("initial-cluster-token"),
-    text("bump-revision", "0", "revisions to skip at least; every restore skips 10^12"),
+    text("bump-revision", "0", "revisions to skip at least; every restore skips by the clock"),
     ignored_switch("mark-compacted"),
     SKIP_HASH_CHECK,
     switch("discard-auth", "omits all users and roles, and turns authentication off"),

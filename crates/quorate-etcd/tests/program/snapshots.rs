@@ -124,10 +124,9 @@ fn a_branch_that_contains_itself_is_rejected() {
     assert_eq!(load(&file).unwrap_err().to_string(), "page 4 is corrupt: the tree uses it twice");
 }
 
-/// Checks the data of the samples. `skipped` is what the restore of etcd has added to the revision.
-async fn assert_sample(channel: &Channel, skipped: i64) {
+/// Checks the data of the samples. Returns the revision of the store.
+async fn assert_sample(channel: &Channel) -> i64 {
     let response = range(channel, 0).await.unwrap();
-    assert_eq!(response.header.unwrap().revision, 1_000_000_000_007 + skipped);
     let kvs = response.kvs.iter();
     let kvs =
         kvs.map(|kv| (&kv.key[..], kv.create_revision, kv.mod_revision, kv.version, kv.lease));
@@ -139,14 +138,19 @@ async fn assert_sample(channel: &Channel, skipped: i64) {
     let lease = LeaseClient::new(channel.clone()).lease_time_to_live(request).await.unwrap();
     assert_eq!((lease.get_ref().granted_ttl, lease.get_ref().keys.len()), (600, 1));
     assert!(range(channel, 7).await.unwrap_err().message().contains("compacted"));
+    let revision = response.header.unwrap().revision;
+    assert!((1_000_000_000_000..1 << 53).contains(&revision), "{revision}");
+    revision
 }
 
 async fn the_snapshots_of_etcd_keep_their_revisions_versions_and_leases() {
-    for (name, flags, skipped) in [
-        ("3.4", "", 0),
-        ("3.5", "", 0),
-        ("3.5-bumped", "--skip-hash-check", 1_000),
-        ("3.5-auth", "--discard-auth", 0),
+    let mut earlier = 0;
+    for (name, flags) in [
+        ("3.4", ""),
+        ("3.5", ""),
+        ("3.5-bumped", "--skip-hash-check"),
+        ("3.5-auth", "--discard-auth"),
+        ("3.5", "--bump-revision=5000000000000000"),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let member = MemberAddresses::new("a", "http");
@@ -157,8 +161,12 @@ async fn the_snapshots_of_etcd_keep_their_revisions_versions_and_leases() {
         }
         start(dir.path(), &format!("{restore} {flags}")).succeeds();
         let (_program, channel) = member.start_ready(dir.path(), "");
-        assert_sample(&channel, skipped).await;
+        // A restore takes more than 100 ms, in which the earlier cluster could write 10,000 times.
+        let revision = assert_sample(&channel).await;
+        assert!(revision > earlier + 10_000, "{name}: {revision} after {earlier}");
+        earlier = revision;
     }
+    assert!(earlier >= 5_000_000_000_000_007);
 }
 
 #[test]
@@ -285,7 +293,7 @@ async fn three_directories_of_the_restore_of_etcd_start_as_one_cluster_without_a
     let mut programs = members.each_ref().map(|member| member.start(dir.path(), ""));
     for (program, member) in programs.iter_mut().zip(&members) {
         program.wait_for(READY);
-        assert_sample(&connect(&member.client), 0).await;
+        assert_sample(&connect(&member.client)).await;
     }
     assert_members(&members).await;
 }
@@ -296,7 +304,7 @@ async fn a_member_that_etcd_has_restored_alone_ignores_a_list_with_others() {
     make_etcd_directory(dir.path(), "a", "3.5-empty", &etcd_log(&members[..1], 0, 1));
     let (mut program, channel) = members[0].start_ready(dir.path(), &initial_cluster(&members));
     assert_eq!(program.count_lines("ignores initial-cluster"), 1);
-    assert_eq!(put(&channel, "a", 0).await, 1_000_000_000_002);
+    assert!(put(&channel, "a", 0).await > 1_000_000_000_002);
 }
 
 async fn an_interrupted_conversion_starts_again_and_a_complete_one_does_not() {
@@ -318,7 +326,7 @@ async fn an_interrupted_conversion_starts_again_and_a_complete_one_does_not() {
     // The state after a crash at the end of step 3.
     fs::write(path("wal/etcd-log.converting"), &log).unwrap();
     let (program, channel) = member.start_ready(dir.path(), "");
-    assert_sample(&channel, 0).await;
+    assert_sample(&channel).await;
     put(&channel, "kept", 0).await;
     program.stop_with(ProcessSignal::Terminate);
 

@@ -45,6 +45,7 @@ use super::ServingState;
 use super::context::Context;
 use super::disk::DiskState;
 use crate::base::application_code::log_event;
+use crate::base::escaped::Escaped;
 use crate::base::ids::Revision;
 use crate::base::log_limit::LogLimit;
 use crate::base::time::{Instant, nanos};
@@ -348,7 +349,7 @@ impl Retention {
                 "the disk is short of space: compacting the history of all members early"
             ),
             HistoryLimit::Memory | HistoryLimit::Quota => tracing::warn!(
-                %cluster, member, %revision, max_history_bytes, %limit,
+                %cluster, member, %revision, max_history_bytes, limit = %Escaped(&limit),
                 "compacting history that the settings retain"
             ),
         });

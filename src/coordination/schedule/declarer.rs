@@ -29,6 +29,7 @@ use crate::api::retry::LoopMonitor;
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
 use crate::api::{KeyRange, Op, Session, escape_name, unescape_name};
 use crate::base::codec::{Encode, checksum};
+use crate::base::escaped::Escaped;
 use crate::base::ids::LeaseId;
 use crate::base::wall_clock::WallClock;
 use crate::coordination::role::DEFAULT_TTL;
@@ -144,7 +145,10 @@ impl<'a> Declarer<'a> {
             let txn = record.txn(context, name, revision)?.then(author_puts);
             if context.run(txn).await?.succeeded() {
                 if is_change {
-                    tracing::warn!(schedule = %name, %old, %new, "a runner has changed a schedule");
+                    tracing::warn!(
+                        schedule = %Escaped(&name), old = %Escaped(&old), new = %Escaped(&new),
+                        "a runner has changed a schedule"
+                    );
                 }
                 return Ok(());
             }

@@ -363,7 +363,10 @@ impl WatchedSchedules {
                 && let Some(stored) = schedule.definition().filter(|stored| *stored != own)
             {
                 let schedule = &schedule.name;
-                tracing::warn!(?schedule, %own, %stored, "the schedule of a runner was replaced");
+                tracing::warn!(
+                    schedule = schedule.as_str(), own = %Escaped(&own), stored = %Escaped(&stored),
+                    "the schedule of a runner was replaced"
+                );
             }
             schedule.log = before.log;
             schedule.has_written_last = before.replaced_at == Some(kv.mod_revision());

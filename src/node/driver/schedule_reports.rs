@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::job_reports::shown_name;
 use crate::base::application_code::log_event;
+use crate::base::escaped::Escaped;
 use crate::base::log_limit::LogLimit;
 use crate::base::schedule::{ScheduleOutline, is_overdue};
 use crate::base::time::{Instant, whole_millis};
@@ -135,7 +136,8 @@ impl ScheduleReports {
             let schedule = shown_name(&key);
             if let Some(reason) = stall {
                 tracing::warn!(
-                    %cluster, member, schedule, %reason, hidden, "a schedule makes no jobs"
+                    %cluster, member, schedule, reason = %Escaped(&reason), hidden,
+                    "a schedule makes no jobs"
                 );
             } else {
                 tracing::info!(

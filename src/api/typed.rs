@@ -236,10 +236,10 @@ fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> R
 /// - To drop one field at each write, declare it with `#[serde(default, skip_serializing)]` and the
 ///   type [`IgnoredAny`](serde::de::IgnoredAny).
 ///
-/// Once a read has found unknown fields in a key, each put of that key first reads it again, from
-/// the state of its member. The timeout applies to that read and to the write separately. The node
-/// or client marks these keys in a filter of 4 MiB, which never forgets one. After millions of such
-/// keys, it also marks a few others.
+/// Once a read has found unknown fields in a key, each put of that key first reads it again,
+/// linearizably. The timeout applies to that read and to the write separately. The node or client
+/// marks these keys in a filter of 4 MiB, which never forgets one. After millions of such keys, it
+/// also marks others, whose puts then keep unknown fields without a read.
 pub struct TypedStore<T, C = Json> {
     store: Store,
     codec: Arc<StoreCodec<C>>,

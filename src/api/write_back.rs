@@ -1,9 +1,9 @@
 //! Puts that keep a part of the stored value: the fields that a type does not know.
 //!
-//! Such a put first reads its key, and merges the two values on the caller's thread. The read needs
-//! no Raft leader: the state of a backend never goes back, so it is at least as new as the typed
-//! read before the put. The read and the put are not atomic. A lock or a condition that protects
-//! the caller's own read protects this one too.
+//! Such a put first reads its key, and merges the two values on the caller's thread. The read is
+//! linearizable: a member that lags would bring back old fields, even under a condition on the
+//! newest revision. The read and the put are not atomic. A lock or a condition that protects the
+//! caller's own read protects this one too.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl UnmergedPut {
         // The handle of the put may lack the access of the handle of the typed read.
         let scope = self.store.scope();
         let reader = self.store.with_scope(Scope::default().with_holder(scope.holder()));
-        let mut get = reader.get(scope.full_key(self.key.clone())?).serializable();
+        let mut get = reader.get(scope.full_key(self.key.clone())?);
         if let Some(timeout) = timeout {
             get = get.timeout(timeout);
         }

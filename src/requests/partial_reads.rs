@@ -5,7 +5,10 @@
 //!
 //! The set is a Bloom filter, because it must never forget a key, and must not grow. A false
 //! positive makes a put keep unknown fields although no read has preceded it. The chance is 4 in a
-//! million after a million keys, and 0.5 % after three million.
+//! million after a million keys, 0.5 % after three million, and 46 % after ten million.
+//!
+//! A set that forgets would avoid that, but would lose fields in a job that reads many keys before
+//! it writes them. A lost field cannot be restored, while `replace` removes a kept one.
 
 use std::fmt;
 

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use quorate::txn::Isolation;
 use quorate::{Access, Compare, KeyRange, Op, Store, WriteOutcome};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-use super::cluster::TIMEOUT;
+use super::cluster::{ClusterChecks, TIMEOUT, open};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -19,6 +21,7 @@ test_both! {
     a_put_brings_back_no_field_that_is_gone,
     an_ambiguous_write_changes_nothing,
     replace_drops_unknown_fields,
+    a_key_that_a_transaction_only_writes_is_not_read,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -68,12 +71,14 @@ async fn a_transaction_keeps_unknown_fields(via: Via) -> anyhow::Result<()> {
     assert_eq!(text(&store, "s/range").await, FROZEN_11);
 
     // The typed reads are outside of the function.
-    for key in ["put", "reread", "deleted", "raw"] {
+    for key in ["put", "reread", "listed", "deleted", "raw"] {
         store_and_read(&store, key).await?;
     }
     let write = store.transact(async |tx| {
         tx.typed::<Account>().put("reread", ELEVEN)?;
         assert_eq!(tx.get("reread").await?.unwrap(), FROZEN_11);
+        tx.typed::<Account>().put("listed", ELEVEN)?;
+        assert_eq!(tx.range("listed").await?[0].1, FROZEN_11);
         tx.typed::<Account>().put("put", ELEVEN)?;
         tx.delete("deleted")?;
         tx.typed::<Account>().put("deleted", ELEVEN)?;
@@ -84,6 +89,59 @@ async fn a_transaction_keeps_unknown_fields(via: Via) -> anyhow::Result<()> {
     assert_eq!(text(&store, "put").await, FROZEN_11);
     assert_eq!(text(&store, "deleted").await, r#"{"balance":11}"#);
     assert_eq!(text(&store, "raw").await, r#"{"balance":0}"#);
+    Ok(())
+}
+
+/// REC-30
+async fn a_key_that_a_transaction_only_writes_is_not_read(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    store_and_read(&store, "a").await?;
+    let writer = store.restricted(Access::none().write(KeyRange::all()).read(KeyRange::key("b")));
+    let write = writer.transact(async |tx| {
+        tx.typed::<Account>().put("a", ELEVEN)?;
+        tx.get("b").await
+    });
+    write.isolation(Isolation::Serializable).await?;
+    assert_eq!(text(&store, "a").await, FROZEN_11);
+
+    // The unknown fields stay hidden from a handle that may not read them.
+    let peek = writer.transact(async |tx| {
+        tx.typed::<Account>().put("a", ELEVEN)?;
+        tx.get("a").await
+    });
+    let error = peek.isolation(Isolation::Serializable).await.unwrap_err();
+    assert_eq!(error.kind(), quorate::ErrorKind::PermissionDenied);
+
+    let is_first = AtomicBool::new(true);
+    let write = store.transact(async |tx| {
+        if is_first.swap(false, Ordering::Relaxed) {
+            store.put("a", r#"{"balance":20,"owner":"ada"}"#).await?;
+        }
+        tx.typed::<Account>().put("a", ELEVEN)
+    });
+    assert_eq!(write.isolation(Isolation::Serializable).await?.attempts, 1);
+    assert_eq!(text(&store, "a").await, r#"{"balance":11,"owner":"ada"}"#);
+    Ok(())
+}
+
+#[test]
+fn a_put_on_a_member_that_lags_brings_back_no_old_field() -> anyhow::Result<()> {
+    let cluster = open(3);
+    let [leader, follower, _] = cluster.roles();
+    let store = cluster.store_at(follower);
+    store.put("a", FROZEN).wait()?;
+    store.typed::<Account>().get("a").wait()?;
+
+    cluster.network().isolate(cluster.id(follower));
+    let thawed = cluster.store_at(leader).put("a", r#"{"balance":10,"frozen":false}"#).wait()?;
+    let unchanged = Compare::mod_revision("a").equals(thawed.header.revision);
+    let put = store.typed::<Account>().put("a", ELEVEN);
+    let mut txn = store.txn().when(unchanged).then(put).timeout(TIMEOUT);
+    assert!((&mut txn).now_or_never().is_none());
+    cluster.network().heal_all();
+    assert!(txn.wait()?.succeeded());
+    let stored = store.get("a").wait()?.kv.unwrap();
+    assert_eq!(stored.value_str()?, r#"{"balance":11,"frozen":false}"#);
     Ok(())
 }
 
@@ -422,4 +480,114 @@ fn a_large_map_with_renamed_and_unknown_fields_is_merged() {
     let (_cluster, store) = Via::Node.open_single();
     let written = write_back::<BTreeMap<u32, Customer>>(&store, &map("name"), |_| ());
     assert!(written.unwrap() == map("title"));
+}
+
+#[derive(Serialize, Deserialize)]
+struct Pair<A, B> {
+    a: A,
+    b: B,
+}
+
+#[test]
+fn a_name_that_is_known_in_one_place_is_kept_in_another() {
+    let map = |field: &str| {
+        let entry =
+            |key| format!(r#""{key}":{{"a":{{"{field}":"a"}},"b":{{"balance":1,"name":2}}}}"#);
+        format!("{{{}}}", Vec::from_iter((1000..2000).map(entry)).join(","))
+    };
+    let maps = |field| format!(r#"{{"a":{0},"b":{0}}}"#, map(field));
+    type Map = BTreeMap<u32, Pair<Customer, Account>>;
+    let (_cluster, store) = Via::Node.open_single();
+    let written = write_back::<Pair<Map, Map>>(&store, &maps("name"), |_| ());
+    assert!(written.unwrap() == maps("title"));
+}
+
+#[derive(Serialize, Deserialize)]
+struct Renamed {
+    #[serde(alias = "name")]
+    label: String,
+    #[serde(alias = "legacy")]
+    primary: Account,
+}
+
+#[test]
+fn each_of_several_renamed_fields_keeps_its_unknown_fields() {
+    check_cases! {
+        Renamed: r#"{"name":"a", "legacy" : {"balance":1,"x":1}}"#, |_| () =>
+            Ok(r#"{"label":"a","primary":{"balance":1,"x":1}}"#);
+    }
+}
+
+#[test]
+fn a_name_that_is_discarded_in_one_place_is_renamed_in_another() {
+    check_cases! {
+        Pair<Customer, Renamed>:
+            r#"{"a":{"legacy":{"x":1}},"b":{"label":"a","legacy":{"balance":1,"x":1}}}"#, |_| () =>
+            Ok(r#"{"a":{},"b":{"label":"a","primary":{"balance":1,"x":1}}}"#);
+    }
+}
+
+#[test]
+fn a_type_that_hides_its_errors_keeps_the_fields_in_a_renamed_one() {
+    check_cases! {
+        Flat<Option<Renamed>>: r#"{"id":1,"label":"a","legacy":{"balance":1,"x":1}}"#, |_| () =>
+            Ok(r#"{"id":1,"label":"a","primary":{"balance":1,"x":1}}"#);
+    }
+}
+
+#[test]
+fn a_struct_that_is_omitted_while_it_is_empty_keeps_its_unknown_fields() {
+    const LIMITS: &str = r#"{"limits":{"daily":1,"weekly":7}}"#;
+    check_cases! {
+        Customer: LIMITS, |c| c.limits.daily = None => Ok(r#"{"limits":{"weekly":7}}"#);
+        Customer: r#"{"others":{"a":{"balance":1,"x":1}}}"#, |c| c.others.clear() => Ok("{}");
+        BTreeMap<String, Limits>: LIMITS, BTreeMap::clear => Ok("{}");
+        Flat<Option<Renamed>>: r#"{"id":1,"label":"a","primary":{"balance":1,"x":1}}"#,
+            |f| f.rest = None => Ok(r#"{"id":1}"#);
+    }
+}
+
+#[test]
+fn a_flattened_adjacent_tag_selects_a_variant() {
+    /// It decodes `t` before `c`, like an enum with an adjacent tag.
+    #[derive(Serialize, Deserialize)]
+    struct Lookalike {
+        t: Status,
+        #[serde(flatten)]
+        rest: BTreeMap<String, Account>,
+    }
+
+    const ADJACENT: &str = r#"{"id":1,"t":"Open","c":{"since":1,"x":1}}"#;
+    const CLOSED: &str = r#"{"t":"Closed","c":{"balance":1,"x":1}}"#;
+    check_cases! {
+        Flat<Adjacent>: ADJACENT, |f| f.rest = Adjacent::Closed { since: 1 } => Err("\"c.x\"");
+        Flat<Adjacent>: ADJACENT, |f| f.rest = Adjacent::Open { since: 2 } =>
+            Ok(r#"{"id":1,"t":"Open","c":{"since":2,"x":1}}"#);
+        Lookalike: CLOSED, |l| l.t = Status::Open => Ok(r#"{"t":"Open","c":{"balance":1,"x":1}}"#);
+    }
+}
+
+#[test]
+fn a_struct_does_not_hide_the_changed_variant_of_an_enum_with_the_same_names() {
+    check_cases! {
+        Pair<Plain, Adjacent>:
+            r#"{"a":{"t":"Open","c":{"balance":1,"x":1}},"b":{"t":"Open","c":{"since":1,"x":1}}}"#,
+            |pair| {
+                pair.a.t = Status::Closed;
+                pair.b = Adjacent::Closed { since: 1 };
+            } => Err("\"b.c.x\"");
+    }
+}
+
+#[test]
+fn every_entry_of_a_large_map_can_change() {
+    let map = |status: &str| {
+        let entry = |key| format!(r#""{key}":{{"t":"{status}","c":{{"balance":1,"x":1}}}}"#);
+        format!("{{{}}}", Vec::from_iter((1000..4000).map(entry)).join(","))
+    };
+    let (_cluster, store) = Via::Node.open_single();
+    let written = write_back::<BTreeMap<u32, Plain>>(&store, &map("Open"), |map| {
+        map.values_mut().for_each(|plain| plain.t = Status::Closed);
+    });
+    assert!(written.unwrap() == map("Closed"));
 }

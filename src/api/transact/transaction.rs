@@ -11,7 +11,7 @@ use super::Isolation;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
-use crate::api::write_back::Merge;
+use crate::api::write_back::{Merge, UnmergedPut, merge_values};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER, RangeSet, ReservedKeys};
@@ -112,7 +112,7 @@ impl Transaction {
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<Bytes>> {
         let key = self.store.scope().full_key(key.into_bytes())?;
-        self.merge_values().await?;
+        self.merge_at_revision(&key).await?;
         match self.writes.get(&key) {
             Some(BufferedWrite::Put(value, _) | BufferedWrite::Update(value)) => {
                 Ok(Some(value.clone()))
@@ -168,7 +168,6 @@ impl Transaction {
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
         let range = range.into();
-        self.merge_values().await?;
         let request = self.store.range(range.clone()).at(self.revision).serializable();
         let request = if self.skips_reserved { request } else { request.include_reserved() };
         let range = self.store.scope().full_range(range)?;
@@ -177,6 +176,7 @@ impl Transaction {
         for kv in self.read(request).await?.kvs {
             let key = self.store.scope().full_key(Bytes::copy_from_slice(kv.key()))?;
             self.reads.insert(key.clone(), kv.mod_revision());
+            self.merge_with(&key, Some(&kv))?;
             result.insert(key, kv.value_bytes());
         }
 
@@ -327,19 +327,57 @@ impl Transaction {
         self.writes.insert(key, write);
     }
 
-    /// Merges the `unmerged` puts with the stored values. Their keys then count as read.
+    /// Merges all `unmerged` puts before the commit.
+    ///
+    /// A key that the closure has only written must not count as read, because that could cause a
+    /// conflict, and the handle may lack the access. So it is merged like a plain put.
     pub(super) async fn merge_values(&mut self) -> Result<()> {
-        while let Some((key, &merge)) = self.unmerged.first_key_value() {
-            let key = key.clone();
-            if let Some(stored) = self.read_key(key.clone()).await?
-                && let Some(BufferedWrite::Put(value, _) | BufferedWrite::Update(value)) =
-                    self.writes.get_mut(&key)
-            {
-                *value = merge(stored.key(), stored.value(), value.clone())?;
+        let mut keys = Vec::new();
+        let mut puts = Vec::new();
+        for (key, merge) in self.unmerged.clone() {
+            if self.reads.contains_key(&key) {
+                self.merge_at_revision(&key).await?;
+                continue;
             }
-            self.unmerged.remove(&key);
+            let value = self.unmerged_value(&key).clone();
+            let short_key = self.store.scope().strip_key(&key);
+            puts.push(UnmergedPut { store: self.store.clone(), key: short_key, value, merge });
+            keys.push(key);
+        }
+        if puts.is_empty() {
+            return Ok(());
+        }
+        let mut merging = merge_values(puts, self.timeout);
+        for (key, value) in keys.iter().zip(poll_fn(|context| merging.poll(context)).await?) {
+            *self.unmerged_value(key) = value?;
+            self.unmerged.remove(key);
         }
         Ok(())
+    }
+
+    /// Reads `key` and merges its put, if that is one of the `unmerged` puts.
+    async fn merge_at_revision(&mut self, key: &Bytes) -> Result<()> {
+        if !self.unmerged.contains_key(key) {
+            return Ok(());
+        }
+        let stored = self.read_key(key.clone()).await?;
+        self.merge_with(key, stored.as_ref())
+    }
+
+    fn merge_with(&mut self, key: &Bytes, stored: Option<&KeyValue>) -> Result<()> {
+        if let (Some(&merge), Some(stored)) = (self.unmerged.get(key), stored) {
+            let value = self.unmerged_value(key);
+            *value = merge(stored.key(), stored.value(), value.clone())?;
+        }
+        self.unmerged.remove(key);
+        Ok(())
+    }
+
+    fn unmerged_value(&mut self, key: &Bytes) -> &mut Bytes {
+        match self.writes.get_mut(key) {
+            Some(BufferedWrite::Put(value, _)) => value,
+            _ => unreachable!("each later write removes the key from `unmerged`"),
+        }
     }
 
     /// Reads `key`, which must already include the scope's prefix.

@@ -8,26 +8,22 @@
 //! tag. So where the texts do not suffice, a *probe* lets the type decode an edited text. A plain
 //! struct with unknown fields costs one probe.
 
+mod probe;
 mod text;
 mod unknown;
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
 
+use self::probe::{Document, Excerpt, NONSENSE, Prober, TooComplex};
 use self::text::{Coverage, Members, Parts, digest, is_same, member, replace, with_members};
 use self::unknown::{Field, Step, candidates, unknown_fields};
-
-/// The limit for the total size of the probes of one merge. They take about a second.
-const MAX_PROBE_BYTES: usize = 128 << 20;
 
 /// How often a value is encoded to find its sets. A set of two keeps its order every other time.
 const SET_PROBES: usize = 32;
 
 /// The limit for the path of a field in an error.
 const MAX_PATH_CHARS: usize = 200;
-
-/// A value that only a type which accepts everything can decode.
-const NONSENSE: &str = "[[[]],0.5,{}]";
 
 /// Decodes a text with the type, and encodes the result.
 pub(super) type Recode = fn(&[u8]) -> serde_json::Result<String>;
@@ -36,7 +32,7 @@ pub(super) type Recode = fn(&[u8]) -> serde_json::Result<String>;
 pub(super) enum Refusal {
     Ambiguous { path: String, reason: &'static str },
     NotText,
-    TooComplex,
+    TooComplex { path: String },
 }
 
 /// Returns whether `stored` has a field that `read` lacks. That field may be unknown.
@@ -51,12 +47,11 @@ pub(super) fn merge(recode: Recode, stored: &[u8], new: &[u8]) -> Result<Option<
     let (Ok(stored), Ok(new)) = (str::from_utf8(stored), str::from_utf8(new)) else {
         return Err(Refusal::NotText);
     };
-    let mut prober = Prober { recode, probed_bytes: 0 };
+    let mut prober = Prober::new(recode);
     let fields = unknown_fields(&mut prober, stored.trim(), &read)?;
     let Some(first) = fields.first() else { return Ok(None) };
 
-    let mut merger =
-        Merger { prober, read: &read, new, sets: None, plain_changes: BTreeSet::new() };
+    let mut merger = Merger { prober, read: Document::new(&read, &read), new, sets: None };
     let merged = merger.merge(&fields, 0, Some(&read), new)?;
 
     // The type must decode the same value as without the fields, unless it never does so twice.
@@ -71,45 +66,12 @@ pub(super) fn merge(recode: Recode, stored: &[u8], new: &[u8]) -> Result<Option<
     Ok(Some(merged))
 }
 
-/// Runs probes, within [`MAX_PROBE_BYTES`].
-struct Prober {
-    recode: Recode,
-    probed_bytes: usize,
-}
-
-impl Prober {
-    fn recode(&mut self, json: &str) -> Result<serde_json::Result<String>, Refusal> {
-        self.probed_bytes += json.len();
-        if self.probed_bytes > MAX_PROBE_BYTES {
-            return Err(Refusal::TooComplex);
-        }
-        Ok((self.recode)(json.as_bytes()))
-    }
-
-    /// Returns whether the type refuses `json` with an error that contains `text`.
-    fn fails_with(&mut self, json: &str, text: &str) -> Result<bool, Refusal> {
-        Ok(self.recode(json)?.is_err_and(|error| error.to_string().contains(text)))
-    }
-}
-
 struct Merger<'a> {
     prober: Prober,
-    read: &'a str,
+    read: Document<'a>,
     new: &'a str,
     /// The addresses of the arrays in `new` whose order is random. Found at their first use.
     sets: Option<BTreeSet<*const u8>>,
-    /// The changes that have kept the variant, so that a large map needs only a few probes.
-    plain_changes: BTreeSet<ObjectChange>,
-}
-
-/// The parts of the change of an object that can mean a change of its variant.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ObjectChange {
-    depth: usize,
-    names: Vec<String>,
-    removed: Vec<String>,
-    added: Vec<String>,
-    changed_strings: Vec<String>,
 }
 
 impl<'a> Merger<'a> {
@@ -124,13 +86,16 @@ impl<'a> Merger<'a> {
         new: &str,
     ) -> Result<String, Refusal> {
         let first = &fields[0];
+        let too_complex = |TooComplex| Refusal::too_complex(first);
         if new == "null" {
             return Ok(new.to_owned());
         }
         if let Step::Index(_) = first.path[depth] {
             // Elements have no identity, so only an unchanged array keeps their fields.
             return match (first.array, read) {
-                (Some(stored), Some(read)) if self.is_unchanged(read, new, depth)? => {
+                (Some(stored), Some(read))
+                    if self.is_unchanged(read, new, depth).map_err(too_complex)? =>
+                {
                     Ok(stored.to_owned())
                 }
                 _ if new == "[]" => Ok(new.to_owned()),
@@ -143,7 +108,9 @@ impl<'a> Merger<'a> {
         let read_members = read.and_then(|read| Parts::of(read, depth).into_members());
         let read_members = read_members.unwrap_or_default();
         if let Some(read) = read
-            && self.changes_variant(fields, depth, read, &read_members, &new_members)?
+            && self
+                .changes_variant(fields, depth, read, &read_members, &new_members)
+                .map_err(too_complex)?
         {
             return Err(other_variant());
         }
@@ -156,11 +123,21 @@ impl<'a> Merger<'a> {
             let value = match (read_members.get(&**name), new_members.get(&**name)) {
                 (_, None) if is_unknown => nested[0].value.to_owned(),
                 (None, None) => self.merge(nested, depth + 1, None, "{}")?,
+                (Some(&read), None) => {
+                    if !self.is_omitted(&nested[0].path[..=depth], read).map_err(too_complex)? {
+                        continue;
+                    }
+                    let unknown = self.merge(nested, depth + 1, Some(read), "{}")?;
+                    if unknown == "{}" {
+                        continue;
+                    }
+                    unknown
+                }
                 (read, Some(new)) if !is_unknown => {
                     edits.push((*new, self.merge(nested, depth + 1, read.copied(), new)?));
                     continue;
                 }
-                // The caller has removed or set the member.
+                // The caller has set the member.
                 _ => continue,
             };
             appended.push((nested[0].value.as_ptr(), member(name, &value)));
@@ -171,8 +148,27 @@ impl<'a> Merger<'a> {
         Ok(with_members(&replace(new, edits), &appended))
     }
 
+    /// Returns whether the type omits the member at `path` while it is an empty object.
+    ///
+    /// The absence of such a member means that it has become empty, not that it was removed.
+    fn is_omitted(&mut self, path: &[Step], value: &'a str) -> Result<bool, TooComplex> {
+        let (Some((Step::Name(name), parent)), true) = (path.split_last(), value.starts_with('{'))
+        else {
+            return Ok(false);
+        };
+        let excerpt = self.prober.excerpt(&self.read, value)?;
+        // A type that hides its errors omits the member whatever it contains.
+        if self.prober.run(&excerpt, vec![(value, NONSENSE.to_owned())])?.is_ok() {
+            return Ok(false);
+        }
+        let emptied = self.prober.run(&excerpt, vec![(value, "{}".to_owned())])?;
+        Ok(emptied.is_ok_and(|emptied| {
+            members_at(&emptied, parent).is_none_or(|members| !members.contains_key(&**name))
+        }))
+    }
+
     /// Returns whether the caller has left a value as it was. A `HashSet` may have another order.
-    fn is_unchanged(&mut self, read: &str, new: &str, depth: usize) -> Result<bool, Refusal> {
+    fn is_unchanged(&mut self, read: &str, new: &str, depth: usize) -> Result<bool, TooComplex> {
         let mut reordered = Vec::new();
         let has_same_contents =
             is_same(new, read, depth, &mut |array| reordered.push(array.as_ptr()));
@@ -187,7 +183,7 @@ impl<'a> Merger<'a> {
         Ok(reordered.iter().all(|array| sets.contains(array)))
     }
 
-    fn find_sets(&mut self) -> Result<BTreeSet<*const u8>, Refusal> {
+    fn find_sets(&mut self) -> Result<BTreeSet<*const u8>, TooComplex> {
         let mut sets = BTreeSet::new();
         for _ in 0..SET_PROBES {
             let Ok(again) = self.prober.recode(self.new)? else { break };
@@ -206,66 +202,74 @@ impl<'a> Merger<'a> {
         object: &'a str,
         read: &Members<'a>,
         new: &Members<'_>,
-    ) -> Result<bool, Refusal> {
-        let only_in = |one: &Members<'_>, other: &Members<'_>| -> Vec<String> {
-            one.keys().filter(|name| !other.contains_key(*name)).cloned().collect()
-        };
+    ) -> Result<bool, TooComplex> {
         let changed_strings = read.iter().filter(|(name, value)| {
             value.starts_with('"') && new.get(*name).is_some_and(|new| new != *value)
         });
-        let change = ObjectChange {
-            depth,
-            names: read.keys().cloned().collect(),
-            removed: only_in(read, new),
-            added: only_in(new, read),
-            changed_strings: changed_strings.map(|(name, _)| name.clone()).collect(),
-        };
-        if self.plain_changes.contains(&change) {
+        let changed_strings: Vec<_> = changed_strings.map(|(name, _)| name).collect();
+        let removed: Vec<_> = read.keys().filter(|name| !new.contains_key(*name)).collect();
+        let added: Vec<_> = new.keys().filter(|name| !read.contains_key(*name)).collect();
+        let has_other_names = !removed.is_empty() && !added.is_empty();
+        if changed_strings.is_empty() && !has_other_names {
             return Ok(false);
         }
 
-        for name in &change.changed_strings {
-            if self.is_tag(name, fields, depth, object, read)? {
+        let excerpt = self.prober.excerpt(&self.read, object)?;
+        let contents = fields.iter().filter_map(|field| match &field.path[depth..] {
+            [Step::Name(name), _, ..] => Some(&**name),
+            _ => None,
+        });
+        let contents: BTreeSet<_> = contents.collect();
+        for name in changed_strings {
+            if self.is_tag(&excerpt, object, read, name, &contents)? {
                 return Ok(true);
             }
         }
+        if !has_other_names {
+            return Ok(false);
+        }
+
         // A struct or a map can have the removed and the added members together. An enum cannot.
-        if !change.removed.is_empty() && !change.added.is_empty() {
-            let added: Vec<_> = change.added.iter().map(|name| member(name, new[name])).collect();
-            let both = replace(self.read, vec![(object, with_members(object, &added))]);
-            let Ok(both) = self.prober.recode(&both)? else { return Ok(true) };
-            let kept = members_at(&both, &fields[0].path[..depth]).unwrap_or_default();
-            if !change.removed.iter().chain(&change.added).all(|name| kept.contains_key(name)) {
-                return Ok(true);
-            }
-        }
-        self.plain_changes.insert(change);
-        Ok(false)
+        let members: Vec<_> = added.iter().map(|name| member(name, new[*name])).collect();
+        let both = vec![(object, with_members(object, &members))];
+        let Ok(both) = self.prober.run(&excerpt, both)? else { return Ok(true) };
+        let kept = members_at(&both, &fields[0].path[..depth]).unwrap_or_default();
+        Ok(!removed.iter().chain(&added).all(|name| kept.contains_key(*name)))
     }
 
-    /// Returns whether the member `name` of `object` selects the variant of that object.
+    /// Returns whether the member `tag` selects the variant of `object`, or of one of `contents`.
     fn is_tag(
         &mut self,
-        name: &str,
-        fields: &[Field<'_>],
-        depth: usize,
+        excerpt: &Excerpt<'a>,
         object: &'a str,
         read: &Members<'a>,
-    ) -> Result<bool, Refusal> {
+        tag: &str,
+        contents: &BTreeSet<&str>,
+    ) -> Result<bool, TooComplex> {
+        let mut fails_with = |edit, text| self.prober.fails_with(excerpt, edit, text);
         // Only an internal tag is decoded as an identifier.
-        let nonsense = replace(self.read, vec![(read[name], NONSENSE.to_owned())]);
-        if self.prober.fails_with(&nonsense, "expected variant identifier")? {
+        if fails_with((read[tag], NONSENSE.to_owned()), "expected variant identifier")? {
             return Ok(true);
         }
 
-        // Only an adjacent tag is decoded before a member that precedes it.
-        let content = fields.iter().find(|field| field.path.len() > depth + 1);
-        let Some(Step::Name(content)) = content.map(|field| &field.path[depth]) else {
-            return Ok(false);
-        };
-        let reordered = with_members("{}", &[member(content, NONSENSE), member(name, "\"\"")]);
-        let reordered = replace(self.read, vec![(object, reordered)]);
-        Ok(read.len() == 2 && self.prober.fails_with(&reordered, "unknown variant")?)
+        // Only an adjacent tag lets its enum buffer the content. The enum then notices an invalid
+        // tag before an invalid content, and a second content before both.
+        for content in contents {
+            let reordered = |copies| {
+                let mut members = vec![member(content, NONSENSE); copies];
+                members.push(member(tag, "\"\""));
+                let others =
+                    read.iter().filter(|(name, _)| ![tag, content].contains(&name.as_str()));
+                members.extend(others.map(|(name, value)| member(name, value)));
+                (object, with_members("{}", &members))
+            };
+            if fails_with(reordered(1), "unknown variant")?
+                && fails_with(reordered(2), "duplicate field")?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -281,17 +285,25 @@ fn members_at<'a>(json: &'a str, path: &[Step]) -> Option<Members<'a>> {
 
 impl Refusal {
     fn new(field: &Field<'_>, reason: &'static str) -> Self {
-        let mut path = String::new();
-        for step in &field.path {
-            let written = match step {
-                Step::Name(name) if path.is_empty() => write!(path, "{name}"),
-                Step::Name(name) => write!(path, ".{name}"),
-                Step::Index(index) => write!(path, "[{index}]"),
-            };
-            written.expect("a string can grow");
-        }
-        Self::Ambiguous { path: path.chars().take(MAX_PATH_CHARS).collect(), reason }
+        Self::Ambiguous { path: path_text(field), reason }
     }
+
+    fn too_complex(field: &Field<'_>) -> Self {
+        Self::TooComplex { path: path_text(field) }
+    }
+}
+
+fn path_text(field: &Field<'_>) -> String {
+    let mut path = String::new();
+    for step in &field.path {
+        let written = match step {
+            Step::Name(name) if path.is_empty() => write!(path, "{name}"),
+            Step::Name(name) => write!(path, ".{name}"),
+            Step::Index(index) => write!(path, "[{index}]"),
+        };
+        written.expect("a string can grow");
+    }
+    path.chars().take(MAX_PATH_CHARS).collect()
 }
 
 impl fmt::Display for Refusal {
@@ -301,7 +313,9 @@ impl fmt::Display for Refusal {
                 write!(f, "the type does not know the stored field {path:?}, and {reason}")
             }
             Self::NotText => f.write_str("a stored field that the type does not know is not UTF-8"),
-            Self::TooComplex => f.write_str("too many stored fields differ from those of the type"),
+            Self::TooComplex { path } => {
+                write!(f, "too many stored fields differ from those of the type, such as {path:?}")
+            }
         }
     }
 }

@@ -7,10 +7,13 @@ use serde::de::IgnoredAny;
 use twox_hash::XxHash3_64;
 
 /// The depth up to which `serde_json` decodes. It skips deeper values, which stay opaque here.
-const MAX_DEPTH: usize = 128;
+pub(super) const MAX_DEPTH: usize = 128;
 
 /// The members of an object. Each value is a slice of the object's text.
 pub(super) type Members<'a> = BTreeMap<String, &'a str>;
+
+/// A slice of a text, and its replacement.
+pub(super) type Edit<'a> = (&'a str, String);
 
 /// The outermost level of a value.
 pub(super) enum Parts<'a> {
@@ -43,7 +46,7 @@ impl<'a> Parts<'a> {
 }
 
 /// Returns the texts of the names and values up to the closing bracket.
-fn split(mut contents: &str) -> serde_json::Result<Vec<&str>> {
+pub(super) fn split(mut contents: &str) -> serde_json::Result<Vec<&str>> {
     let mut items = Vec::new();
     loop {
         contents = contents.trim_start_matches([',', ':', ' ', '\t', '\n', '\r']);
@@ -63,6 +66,15 @@ pub(super) fn member(name: &str, value: &str) -> String {
     format!("{}:{value}", serde_json::Value::from(name))
 }
 
+/// Returns the text of the name of the member of `json` whose value is the slice `value`.
+pub(super) fn name_of<'a>(json: &'a str, value: &str) -> &'a str {
+    let (before, _) = json.split_at(value.as_ptr().addr() - json.as_ptr().addr());
+    let before = before.trim_end_matches([':', ' ', '\t', '\n', '\r']);
+    // The first quote is the closing one, and those inside the name are escaped.
+    let mut quotes = before.rmatch_indices('"').skip(1).map(|(at, _)| before.split_at(at));
+    quotes.find(|(before, _)| !before.ends_with('\\')).expect("a member has a name").1
+}
+
 /// Returns `object` with `members` at its end.
 pub(super) fn with_members(object: &str, members: &[String]) -> String {
     let start = object.strip_suffix('}').expect("it is an object").trim_end();
@@ -71,8 +83,8 @@ pub(super) fn with_members(object: &str, members: &[String]) -> String {
 }
 
 /// Replaces slices of `json`, which do not overlap.
-pub(super) fn replace(json: &str, mut edits: Vec<(&str, String)>) -> String {
-    edits.sort_by_key(|(slice, _)| slice.as_ptr());
+pub(super) fn replace(json: &str, mut edits: Vec<Edit<'_>>) -> String {
+    edits.sort_by_key(|(slice, _)| (slice.as_ptr(), slice.len()));
     let part = |range: Range<usize>| json.get(range).expect("an edit replaces a slice of the text");
     let mut edited = String::with_capacity(json.len());
     let mut copied = 0;

@@ -4,15 +4,11 @@
 //! an `alias`, `skip_serializing` or `skip_serializing_if`. A probe tells these apart: it repeats
 //! the field with a nonsensical value, which only an unknown field can have without an effect.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::text::{Coverage, Members, Parts, digest, member, replace};
-use super::{NONSENSE, Prober, Refusal};
-
-/// After this many bytes of probes, all candidates with one name share one result. Otherwise a
-/// renamed field in a map with `n` entries would cost `n` probes.
-const EXACT_PROBE_BYTES: usize = 4 << 20;
+use super::Refusal;
+use super::probe::{Document, NONSENSE, Prober, TooComplex};
+use super::text::{Edit, Members, Parts, member, name_of};
 
 /// One step from a value to a nested one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,21 +82,16 @@ pub(super) fn unknown_fields<'a>(
     read: &'a str,
 ) -> Result<Vec<Field<'a>>, Refusal> {
     let mut fields = candidates(stored, read);
-    if fields.is_empty() {
-        return Ok(fields);
-    }
-    let mut search = Search {
-        prober,
-        stored,
-        names: digest(read, Coverage::Names, 0),
-        unknown: Vec::new(),
-        known: Vec::new(),
-        roles: BTreeMap::new(),
-    };
+    let Some(first) = fields.first() else { return Ok(fields) };
+    let too_complex = Refusal::too_complex(first);
+    let document = Document::new(stored, read);
+    let mut search = Search { prober, stored, document, unknown: Vec::new(), known: Vec::new() };
     while !fields.is_empty() {
         fields.sort_by(|one, other| one.name.cmp(&other.name));
-        search.classify(fields)?;
-        fields = search.candidates_in_known_fields()?;
+        match search.classify(fields).and_then(|()| search.candidates_in_known_fields()) {
+            Ok(nested) => fields = nested,
+            Err(TooComplex) => return Err(too_complex),
+        }
     }
     search.unknown.sort_by(|one, other| one.path.cmp(&other.path));
     Ok(search.unknown)
@@ -109,18 +100,13 @@ pub(super) fn unknown_fields<'a>(
 struct Search<'a, 'p> {
     prober: &'p mut Prober,
     stored: &'a str,
-    /// The digest of the names that the type writes for `stored`. Values are left out, because a
-    /// default can be a time or a random id.
-    names: u64,
+    document: Document<'a>,
     unknown: Vec<Field<'a>>,
     /// The known candidates whose contents are not searched yet.
     known: Vec<Field<'a>>,
-    /// The role of the known candidates with one depth and name.
-    roles: BTreeMap<(usize, Rc<str>), Role>,
 }
 
 /// Why the type does not write a field that it knows.
-#[derive(Clone)]
 enum Role {
     RenamedTo(String),
     /// The type skips the field, for example while the part that it knows is empty.
@@ -131,17 +117,19 @@ enum Role {
 
 impl<'a> Search<'a, '_> {
     /// Moves `fields`, which are sorted by name, to `known` and `unknown`.
-    fn classify(&mut self, mut fields: Vec<Field<'a>>) -> Result<(), Refusal> {
-        let repeated = fields.iter().map(|field| with_sibling(field, &field.name, NONSENSE));
-        let result = self.prober.recode(&replace(self.stored, repeated.collect()))?;
-        if result.is_ok_and(|read| digest(&read, Coverage::Names, 0) == self.names) {
+    fn classify(&mut self, mut fields: Vec<Field<'a>>) -> Result<(), TooComplex> {
+        if fields.is_empty()
+            || self.prober.ignores(&self.document.whole(), fields.iter().map(repeat).collect())?
+        {
             self.unknown.append(&mut fields);
             return Ok(());
         }
-        let has_one_name = fields[0].name == fields[fields.len() - 1].name;
-        if fields.len() == 1 || (has_one_name && self.prober.probed_bytes > EXACT_PROBE_BYTES) {
+        if fields.len() == 1 {
             self.known.append(&mut fields);
             return Ok(());
+        }
+        if fields[0].name == fields[fields.len() - 1].name && self.remove_known(&mut fields)? {
+            return self.classify(fields);
         }
         // Split between two names if possible, so that no name is probed in more parts than needed.
         let middle = fields.len() / 2;
@@ -152,8 +140,25 @@ impl<'a> Search<'a, '_> {
         self.classify(second)
     }
 
+    /// Moves the fields that the type refuses in an excerpt to `known`. Returns whether any were.
+    ///
+    /// A field that is renamed in each entry of a map would otherwise need a probe of the whole map
+    /// for each entry.
+    fn remove_known(&mut self, fields: &mut Vec<Field<'a>>) -> Result<bool, TooComplex> {
+        let count = fields.len();
+        for field in std::mem::take(fields) {
+            let excerpt = self.prober.excerpt(&self.document, field.value)?;
+            if !excerpt.is_whole() && self.prober.run(&excerpt, vec![repeat(&field)])?.is_err() {
+                self.known.push(field);
+            } else {
+                fields.push(field);
+            }
+        }
+        Ok(fields.len() < count)
+    }
+
     /// Searches the contents of the known candidates, which can have unknown fields too.
-    fn candidates_in_known_fields(&mut self) -> Result<Vec<Field<'a>>, Refusal> {
+    fn candidates_in_known_fields(&mut self) -> Result<Vec<Field<'a>>, TooComplex> {
         let mut found = Vec::new();
         for mut field in std::mem::take(&mut self.known) {
             if !field.value.starts_with(['{', '[']) || !field.value.contains(':') {
@@ -173,29 +178,29 @@ impl<'a> Search<'a, '_> {
         Ok(found)
     }
 
-    fn role(&mut self, field: &Field<'a>) -> Result<Role, Refusal> {
-        let key = (field.path.len(), Rc::clone(&field.name));
-        if let Some(role) = self.roles.get(&key) {
-            return Ok(role.clone());
-        }
-        let role = self.probe_role(field)?;
-        self.roles.insert(key, role.clone());
-        Ok(role)
-    }
-
-    fn probe_role(&mut self, field: &Field<'a>) -> Result<Role, Refusal> {
+    fn role(&mut self, field: &Field<'a>) -> Result<Role, TooComplex> {
+        let excerpt = self.prober.excerpt(&self.document, field.value)?;
+        let mut ignores = |edit| self.prober.ignores(&excerpt, vec![edit]);
         for (name, value) in field.added.iter() {
-            let both = replace(self.stored, vec![with_sibling(field, name, value)]);
-            if self.prober.fails_with(&both, "duplicate field")? {
+            // The type accepts the new name instead of the old one, but not both.
+            let quoted = serde_json::Value::from(name.as_str()).to_string();
+            if ignores((name_of(self.stored, field.value), quoted))?
+                && !ignores(with_sibling(field, name, value))?
+            {
                 return Ok(Role::RenamedTo(name.clone()));
             }
         }
-        let nonsense = replace(self.stored, vec![(field.value, NONSENSE.to_owned())]);
-        Ok(if self.prober.recode(&nonsense)?.is_ok() { Role::Discarded } else { Role::Skipped })
+        let is_discarded = ignores((field.value, NONSENSE.to_owned()))?;
+        Ok(if is_discarded { Role::Discarded } else { Role::Skipped })
     }
 }
 
+/// Returns the edit that repeats `field` with a nonsensical value.
+fn repeat<'a>(field: &Field<'a>) -> Edit<'a> {
+    with_sibling(field, &field.name, NONSENSE)
+}
+
 /// Returns the edit that adds a member after `field`.
-fn with_sibling<'a>(field: &Field<'a>, name: &str, value: &str) -> (&'a str, String) {
+fn with_sibling<'a>(field: &Field<'a>, name: &str, value: &str) -> Edit<'a> {
     (field.value, format!("{},{}", field.value, member(name, value)))
 }

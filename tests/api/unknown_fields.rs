@@ -490,13 +490,14 @@ struct Pair<A, B> {
 
 #[test]
 fn a_name_that_is_known_in_one_place_is_kept_in_another() {
+    type Map = BTreeMap<u32, Pair<Customer, Account>>;
+
     let map = |field: &str| {
         let entry =
             |key| format!(r#""{key}":{{"a":{{"{field}":"a"}},"b":{{"balance":1,"name":2}}}}"#);
         format!("{{{}}}", Vec::from_iter((1000..2000).map(entry)).join(","))
     };
     let maps = |field| format!(r#"{{"a":{0},"b":{0}}}"#, map(field));
-    type Map = BTreeMap<u32, Pair<Customer, Account>>;
     let (_cluster, store) = Via::Node.open_single();
     let written = write_back::<Pair<Map, Map>>(&store, &maps("name"), |_| ());
     assert!(written.unwrap() == maps("title"));

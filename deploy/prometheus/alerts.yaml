@@ -13,13 +13,22 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: The node has not found its cluster}
-      # This also fires if the targets are gone, so silence it for a day after you delete a cluster.
+      # The cluster that each unreachable target has served. The rule reads its own result, so it
+      # remembers the cluster during an outage of any length, and across a restart of Prometheus.
+      - record: instance:quorate_down:group
+        expr: |
+          group by (namespace, job, instance, cluster, exported_cluster) (
+            last_over_time(quorate_up[1d]) or last_over_time(instance:quorate_down:group[1h])
+          )
+          and on (namespace, job, instance) up == 0
+      # This also fires for a day if the targets are gone, so silence it after you delete a cluster.
       # It spares a cluster whose addresses serve another one, as after a restore. The last line is
       # for members whose targets have different labels `cluster`.
       - alert: QuorateClusterDown
         expr: |
           group by (namespace, job, cluster, exported_cluster) (
-            last_over_time(quorate_up[1d]) unless on (namespace, job, instance) quorate_up == 1
+            (last_over_time(quorate_up[1d]) or instance:quorate_down:group)
+            unless on (namespace, job, instance) quorate_up == 1
           )
           unless on (cluster, exported_cluster) quorate_up == 1
           unless on (exported_cluster) quorate_up{exported_cluster!=""} == 1
@@ -27,13 +36,16 @@ groups:
         labels: {severity: critical}
         annotations: {summary: No member of the cluster runs or can be scraped}
       # A `Replica` exits when its node halts, before a scrape can see the alarm. Its process then
-      # stays down, or keeps restarting.
+      # stays down, or keeps restarting. `ALERTS` keeps the alert firing for longer than a day.
       - alert: QuorateHalted
         expr: |
           quorate_alarm{kind="halted"} == 1
           or (
             up == 0 and up offset 5m and max_over_time(up[5m]) == 0
-            and on (namespace, job, instance) last_over_time(quorate_has_cluster[1d])
+            and on (namespace, job, instance) (
+              last_over_time(quorate_has_cluster[1d])
+              or last_over_time(ALERTS{alertname="QuorateHalted"}[1h])
+            )
           )
         labels: {severity: critical}
         annotations: {summary: "The node has halted, or its process has been down for five minutes"}

@@ -123,6 +123,23 @@ def outage_tests(setup: Setup) -> list[Json]:
             for name, (inputs, firing) in cases.items()]
 
 
+def long_outage_test(setup: Setup) -> Json:
+    """Cluster 1 is down for more than a day. Cluster 2 is deleted, and its targets are gone."""
+    inputs = [series("up", setup.target("another-program"), "0+0x1600")]
+    for name in MEMBERS:
+        values = "1+0x20 stale _x1550 1+0x20"
+        inputs += [
+            series("up", setup.target(f"{name}.1"), "1+0x20 0+0x1550 1+0x20"),
+            series("quorate_has_cluster", setup.target(f"{name}.1") | {"member": name}, values),
+            series("quorate_up", setup.member("1", name), values),
+            series("up", setup.target(f"{name}.2"), UNTIL_MINUTE_20),
+            series("quorate_up", setup.member("2", name), UNTIL_MINUTE_20),
+        ]
+    firing = [setup.target(f"{name}.1") | {"alertname": "QuorateHalted"} for name in MEMBERS]
+    firing.append(setup.cluster("1") | {"alertname": "QuorateClusterDown"})
+    return test("an outage lasts", inputs, "instance, alertname", {1560: firing, 1575: []})
+
+
 def spread_test() -> Json:
     """Each member is in another cluster of Kubernetes. The loss of one of them is no outage."""
     inputs = [series("quorate_up", Setup({"cluster": name}).member("1", name),
@@ -140,6 +157,7 @@ def main() -> None:
     tests = [spread_test()]
     for setup in Setup({}), Setup({"cluster": "production"}):
         tests += [alarm_test(setup, kind, kinds) for kind in kinds] + outage_tests(setup)
+        tests.append(long_outage_test(setup))
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "tests.json"
         path.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))

@@ -114,6 +114,14 @@ fn escapes_need_the_flag() {
 }
 
 #[test]
+fn a_queue_whose_name_is_not_text_is_selected_by_its_bytes() {
+    let member = Member::start("a");
+    member.store.queue(b"caf\xe9".to_vec()).enqueue("").id("job").wait().unwrap();
+    member.check(&["queues"], 0, "caf\u{fffd}");
+    member.check(&["queues", "list", "--escaped", r"caf\xe9"], 0, "job");
+}
+
+#[test]
 fn what_a_listing_prints_can_be_passed_back() {
     let member = Member::start(r"a\b");
     let store = &member.store;

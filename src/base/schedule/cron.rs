@@ -74,21 +74,32 @@ impl CronTimes {
 
 /// Fails for a pattern that is invalid, or that runs at other times than it seems to.
 pub(crate) fn check_pattern(pattern: &str) -> Result<()> {
-    parse(pattern)?;
+    check_len(pattern)?;
     let fields = Vec::from_iter(pattern.split_whitespace());
-    let problem = find_blank_before_step(&fields).or_else(|| find_unused_step(&fields));
+    let mut problem = find_blank_in_field(&fields);
+    if problem.is_none() {
+        parse(pattern)?;
+        problem = find_unused_step(&fields);
+    }
     problem.map_or(Ok(()), |problem| {
         Err(Error::invalid(format!("the cron pattern {pattern:?} {problem}")))
     })
 }
 
-/// Describes a step that is a field of its own. The blank shifts the fields before it.
-fn find_blank_before_step(fields: &[&str]) -> Option<String> {
-    let position = fields.iter().skip(1).position(|field| field.starts_with('/'))? + 1;
-    // With five fields, the step cannot belong to the previous field, so it lacks its star.
-    let separator = if fields.len() == FIELDS.len() { "" } else { " *" };
-    let meant = [fields[..position].join(" "), fields[position..].join(" ")].join(separator);
-    Some(format!("has a blank before the step {:?}: write {meant:?}", fields[position]))
+/// Describes a blank next to an operator, if it is clear what was meant.
+///
+/// `croner` accepts a step as a field of its own, so that such a blank shifts the earlier fields.
+/// It refuses the other cases, but does not name the blank.
+fn find_blank_in_field(fields: &[&str]) -> Option<String> {
+    let spaced = fields.join(" ");
+    let joined = [",", "-", "/"].into_iter().fold(spaced.clone(), |text, operator| {
+        text.replace(&format!(" {operator}"), operator).replace(&format!("{operator} "), operator)
+    });
+    // If a step cannot belong to the previous field, it lacks its star.
+    let starred = spaced.replace(" /", " */");
+    let meant =
+        [joined, starred].into_iter().find(|text| *text != spaced && parse(text).is_ok())?;
+    Some(format!("has a blank next to a comma, a hyphen or a slash: write {meant:?}"))
 }
 
 /// Describes a step that selects a single value, and so is not the time between two runs.

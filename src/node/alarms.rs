@@ -339,6 +339,11 @@ fn schedule_alarm(key: &Bytes, stall: &ScheduleStall) -> Alarm {
              running, check its clock, and look for \"a schedule cannot run\" in its log"
                 .to_owned()
         }
+        ScheduleStall::Skipping => {
+            "look for \"a schedule cannot run\" in the logs of its runners, and check how long its \
+             jobs take; the alarm ends with the next job, which `Schedules::trigger` can enqueue"
+                .to_owned()
+        }
         ScheduleStall::Unreadable => {
             "upgrade this member if a newer release has written the record; otherwise replace it \
              with `Schedules::declare`, or delete the schedule"

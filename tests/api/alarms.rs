@@ -506,6 +506,78 @@ fn a_job_that_holds_up_its_schedule_is_an_alarm() -> Result<()> {
     Ok(())
 }
 
+/// SCH-17
+#[test]
+fn a_job_of_a_deleted_schedule_that_holds_up_its_successor_is_an_alarm() -> Result<()> {
+    let cluster = open(1);
+    let store = cluster.store_at(0).scoped("eu/");
+    let session = store.session(TIMEOUT * 4).wait()?;
+    let daily = || Schedule::every("a/b", DAY, store.queue("q").enqueue(""));
+    let yesterday = store.schedules().with_clock(|| midnight(1));
+    yesterday.declare(daily()).wait()?;
+    yesterday.trigger("a/b").wait()?;
+    let hanging = store.queue("q").claim().session(&session).wait()?;
+    yesterday.delete("a/b").wait()?;
+    yesterday.declare(daily()).wait()?;
+
+    run_until(&store, daily(), midnight(0))?;
+    wait_for_problems(&cluster, "schedule_stalled", &["its last job is still running"]);
+    hanging.ack().wait()?;
+    wait_for_problems(&cluster, "schedule_stalled", &[]);
+    Ok(())
+}
+
+/// SCH-17: A runner that cannot enqueue a run for a minute skips it, and so moves the cursor.
+#[test]
+fn a_failing_runner_that_skips_each_run_is_an_alarm() -> Result<()> {
+    const LATE: Duration = Duration::from_secs(61);
+    let cluster = open(1);
+    let store = cluster.store_at(0);
+    let daily = |name: &str| {
+        Schedule::every(name, DAY, store.queue(name).enqueue("").max_len(1))
+            .missed_runs(MissedRuns::Skip)
+            .allow_overlap()
+    };
+    let at = |time| store.schedules().with_clock(move || time);
+    let fail_and_skip = |name, due| {
+        let runner = at(due).run([]);
+        let handle = runner.handle();
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| runner.wait());
+            cluster.wait_until("a failure", || handle.status().obstacle.is_some());
+            handle.stop();
+            running.join().unwrap()
+        })?;
+        run_until(&store, daily(name), due + LATE)
+    };
+
+    // The skips of a pause are no stall.
+    at(midnight(3)).declare(daily("resumed")).wait()?;
+    at(midnight(3)).pause("resumed").wait()?;
+    at(midnight(0) + LATE).resume("resumed").wait()?;
+
+    at(midnight(3)).declare(daily("full")).wait()?;
+    run_until(&store, daily("full"), midnight(2))?;
+    for days in [1, 0] {
+        fail_and_skip("full", midnight(days))?;
+    }
+    store.queue("never").enqueue("").wait()?;
+    at(midnight(2)).declare(daily("never")).wait()?;
+    for days in [1, 0] {
+        fail_and_skip("never", midnight(days))?;
+    }
+    let expected = [
+        "\"full\" makes no jobs: its latest runs were skipped",
+        "\"never\" makes no jobs: its latest runs were skipped",
+    ];
+    wait_for_problems(&cluster, "schedule_stalled", &expected);
+
+    store.queue("full").claim().wait()?.ack().wait()?;
+    store.schedules().trigger("full").wait()?;
+    wait_for_problems(&cluster, "schedule_stalled", &expected[1..]);
+    Ok(())
+}
+
 /// SCH-17, ALM-9
 #[test]
 fn a_schedule_that_no_runner_handles_is_an_alarm_unless_it_is_paused() -> Result<()> {

@@ -33,6 +33,7 @@ pub(crate) struct ScheduleOutline {
     /// The name of the queue.
     pub(crate) queue: Box<[u8]>,
     pub(crate) last_job: Option<String>,
+    skipped: u64,
     /// Whether the cursor stays while the last job is unfinished. Otherwise runs are skipped.
     pub(crate) waits_for_jobs: bool,
     allows_overlap: bool,
@@ -46,8 +47,10 @@ pub(crate) struct ScheduleOutline {
 pub(crate) struct MissingRuns {
     /// The first due time after the cursor. `None` if this build cannot compute it.
     pub(crate) unhandled: Option<u64>,
-    /// The first due time between the last job and the cursor, if runs must not overlap.
+    /// A due time from which on all runs were skipped, if runs must not overlap.
     pub(crate) skipped: Option<u64>,
+    /// Whether the latest runs were skipped, and are more than a minute apart.
+    pub(crate) keeps_skipping: bool,
 }
 
 impl ScheduleOutline {
@@ -60,6 +63,7 @@ impl ScheduleOutline {
             is_paused: fields.is_paused,
             queue: fields.queue[..].into(),
             last_job: fields.last_job,
+            skipped: fields.skipped,
             waits_for_jobs: !fields.allows_overlap
                 && matches!(fields.missed_runs, MissedRunsLayout::UpTo(_)),
             allows_overlap: fields.allows_overlap,
@@ -74,18 +78,37 @@ impl ScheduleOutline {
     }
 
     pub(crate) fn missing_runs(&self) -> MissingRuns {
-        *self.missing_runs.get_or_init(|| {
-            let timetable = Timetable::new(&self.timing).ok();
-            let last_run = self.last_job.as_deref().and_then(due_time_of);
+        *self.missing_runs.get_or_init(|| self.find_missing_runs())
+    }
+
+    fn find_missing_runs(&self) -> MissingRuns {
+        let cursor = self.cursor;
+        let timetable = Timetable::new(&self.timing).ok();
+        let next_after = |time| timetable.as_ref()?.next_after(time);
+        // A runner moves the cursor to a due time. A declaration or a resumption, whose skips are
+        // intended, moves it to the current time.
+        let is_from_runner =
+            self.skipped > 0 && next_after(cursor.saturating_sub(1)) == Some(cursor);
+
+        let skipped;
+        let spans_minute;
+        if let Some(last_run) = self.last_job.as_deref().and_then(due_time_of) {
             // Without a timetable, any move of the cursor past the last job counts as a skip.
-            let skipped = last_run.and_then(|time| {
-                timetable.as_ref().map_or(Some(time + 1), |timetable| timetable.next_after(time))
-            });
-            MissingRuns {
-                unhandled: timetable.and_then(|timetable| timetable.next_after(self.cursor)),
-                skipped: skipped.filter(|time| *time <= self.cursor && !self.allows_overlap),
-            }
-        })
+            let next = if timetable.is_some() { next_after(last_run) } else { Some(last_run + 1) };
+            skipped = next.filter(|time| *time <= cursor);
+            spans_minute = skipped.is_some_and(|time| is_overdue(time, cursor));
+        } else {
+            // The record does not say when the schedule began, but has counted all its due times.
+            let minute_ago = cursor.saturating_sub(CLOCK_TOLERANCE_MS + 1);
+            let has_more = |times: &Timetable| self.skipped > times.count(minute_ago, cursor);
+            skipped = is_from_runner.then_some(cursor);
+            spans_minute = is_from_runner && timetable.as_ref().is_some_and(has_more);
+        }
+        MissingRuns {
+            unhandled: next_after(cursor),
+            skipped: skipped.filter(|_| !self.allows_overlap),
+            keeps_skipping: is_from_runner && spans_minute,
+        }
     }
 }
 

@@ -17,8 +17,9 @@ use crate::base::log_limit::LogLimit;
 use crate::base::schedule::{ScheduleOutline, is_overdue};
 use crate::base::time::{Instant, whole_millis};
 use crate::cluster::lifecycle::Core;
-use crate::mvcc::{Mvcc, RangeSet};
-use crate::state_machine::queue::{JobKey, JobPart, JobState};
+use crate::mvcc::RangeSet;
+use crate::state_machine::StateMachine;
+use crate::state_machine::queue::{JobState, SCHEDULED_PREFIX};
 use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 
 /// The time between two steps of the search.
@@ -55,6 +56,8 @@ pub enum ScheduleStall {
     },
     /// No runner is left, or the runners cannot enqueue the job.
     Unhandled,
+    /// The runners skip each run, because they cannot enqueue its job in time.
+    Skipping,
     Unreadable,
 }
 
@@ -64,6 +67,7 @@ impl fmt::Display for ScheduleStall {
             Self::JobRunning { .. } => "its last job is still running",
             Self::JobWaiting { .. } => "its last job is still waiting",
             Self::Unhandled => "no runner has enqueued its overdue run",
+            Self::Skipping => "its latest runs were skipped",
             Self::Unreadable => "its record is unreadable",
         })
     }
@@ -109,7 +113,7 @@ impl ScheduleReports {
                 Some(outline) if outline.is_paused => None,
                 Some(outline) => {
                     patterns += usize::from(outline.needs_calendar());
-                    find_stall(mvcc, wall_time, key, outline)
+                    find_stall(core.machine(), wall_time, key, outline)
                 }
             };
             found.extend(stall.map(|stall| (key.clone(), stall)));
@@ -161,7 +165,7 @@ impl ScheduleReports {
 
 /// Returns why a schedule that is not paused makes no jobs, or `None` if it is on time.
 fn find_stall(
-    mvcc: &Mvcc,
+    machine: &StateMachine,
     wall_time: u64,
     key: &[u8],
     outline: &ScheduleOutline,
@@ -170,8 +174,9 @@ fn find_stall(
     let is_late = |due: Option<u64>| due.is_some_and(|due| is_overdue(due, wall_time));
     let is_unhandled = is_late(missing.unhandled);
     let is_waiting = is_unhandled && outline.waits_for_jobs;
-    if (is_waiting || is_late(missing.skipped))
-        && let Some((queue, state)) = find_last_job(mvcc, key, outline)
+    let is_skipping = missing.keeps_skipping;
+    if (is_waiting || is_skipping || is_late(missing.skipped))
+        && let Some((queue, state)) = find_unfinished_job(machine, key, outline)
     {
         if state == JobState::Claimed {
             return Some(ScheduleStall::JobRunning { queue });
@@ -180,17 +185,24 @@ fn find_stall(
             return Some(ScheduleStall::JobWaiting { queue });
         }
     }
-    is_unhandled.then_some(ScheduleStall::Unhandled)
+    if is_unhandled {
+        return Some(ScheduleStall::Unhandled);
+    }
+    is_skipping.then_some(ScheduleStall::Skipping)
 }
 
-/// Returns the directory of the queue and the state of the last job, if that job is unfinished.
-fn find_last_job(mvcc: &Mvcc, key: &[u8], outline: &ScheduleOutline) -> Option<(Bytes, JobState)> {
+/// Returns the directory of the queue, and the state of the job that holds the ordering key.
+///
+/// That need not be the record's last job: it can be from a deleted schedule with the same name.
+fn find_unfinished_job(
+    machine: &StateMachine,
+    key: &[u8],
+    outline: &ScheduleOutline,
+) -> Option<(Bytes, JobState)> {
+    let key = ReservedKey::parse(key)?;
     let directory = ReservedKind::Queue.directory(&outline.queue).ok()?;
-    let queue = Bytes::from([ReservedKey::parse(key)?.scope, &directory].concat());
-    let job = JobKey { queue: &queue, id: outline.last_job.as_ref()?.as_bytes() };
-    let view = mvcc.view();
-    let mut unfinished =
-        [JobState::Claimed, JobState::Ready, JobState::Delayed, JobState::Blocked].into_iter();
-    let state = unfinished.find(|state| view.get(&job.of(JobPart::State(*state))).is_some())?;
+    let queue = Bytes::from([key.scope, &directory].concat());
+    let ordering_key = Bytes::from([SCHEDULED_PREFIX.as_bytes(), &key.name].concat());
+    let state = machine.jobs().state_of_oldest(&queue, &ordering_key)?;
     Some((queue, state))
 }

@@ -326,6 +326,11 @@ impl JobIndex {
         states.map(|state| queue.counts.of(state)).sum()
     }
 
+    /// Returns the state of the oldest unfinished job with this ordering key.
+    pub fn state_of_oldest(&self, queue: &[u8], ordering_key: &Bytes) -> Option<JobState> {
+        self.ordering(queue).first(ordering_key).map(|job| job.state)
+    }
+
     pub(super) fn ordering(&self, queue: &[u8]) -> &OrderingIndex {
         self.queues.get(queue).map_or(OrderingIndex::EMPTY, |queue| &queue.ordering)
     }

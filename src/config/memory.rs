@@ -5,6 +5,11 @@ use super::Config;
 /// The least [`Config::memory_bytes`].
 pub(super) const MIN_MEMORY_BYTES: u64 = 8 << 20;
 
+/// The budget that limits a history with a retention if [`Config::memory_bytes`] is not set.
+///
+/// The quota alone is too weak: a small version takes about three times its size in memory.
+const DEFAULT_HISTORY_BUDGET_BYTES: u64 = 2 << 30;
+
 /// The part of [`Config::memory_bytes`] that each buffer for other members and clients may take.
 ///
 /// The parts add up to more than the budget, because different events fill them. Without a budget,
@@ -101,7 +106,7 @@ impl Config {
 
     /// Returns the budget, if it limits the history in place of a size.
     pub(crate) fn history_memory_bytes(&self) -> Option<u64> {
-        self.memory_bytes.filter(|_| self.has_only_retention())
+        self.has_only_retention().then(|| self.memory_bytes.unwrap_or(DEFAULT_HISTORY_BUDGET_BYTES))
     }
 
     /// Returns whether the user has set a time or a count. The default size must not override it.

@@ -499,7 +499,7 @@ define_config! {
     ///
     /// Default: 64 MiB, unless `retain_time` or `retain_revisions` is set. The history is then
     /// compacted early only if the quota or a disk is short of space, or if the keys take half of
-    /// [`memory_bytes`](Self::memory_bytes). That raises an
+    /// [`memory_bytes`](Self::memory_bytes), or 1 GiB without that setting. That raises an
     /// [alarm](crate::alarm::AlarmKind::ShortHistory). Minimum: 64 KiB.
     retain_bytes(u64): Option<u64> = None, range (64 << 10, u64::MAX);
 

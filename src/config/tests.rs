@@ -343,6 +343,15 @@ fn validation_does_not_access_the_disk() {
     assert!(!dir.exists());
 }
 
+/// CMP-15
+#[test]
+fn the_memory_of_a_retained_history_has_a_limit_without_a_budget() {
+    let config = valid_config().retain_time(Duration::from_secs(86_400));
+    assert_eq!(config.history_memory_bytes(), Some(2 << 30));
+    assert_eq!(config.clone().memory_bytes(8 << 30).history_memory_bytes(), Some(8 << 30));
+    assert_eq!(config.retain_bytes(u64::MAX).history_memory_bytes(), None);
+}
+
 /// CFG-45
 #[test]
 fn a_budget_lowers_only_the_defaults() {

@@ -319,6 +319,9 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
 }
 
 /// Keeps all history, as etcd does, unless `auto-compaction-retention` limits it.
+///
+/// The unlimited `retain_bytes` turns off the library's limit on the memory of the history. etcd
+/// has no such limit, and so no flag that raises it.
 fn with_history(config: Config, values: &SettingValues) -> Result<Config> {
     const RETENTION: &str = "auto-compaction-retention";
     // Parse this number as decimal only. Other numeric settings also accept octal and hexadecimal.

@@ -185,6 +185,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: A schedule makes no jobs}
+      - alert: QuorateScheduleReplaced
+        expr: quorate_alarm{kind="schedule_replaced"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: A stored schedule differs from the definition of a runner}
       - alert: QuorateUnclaimedJobs
         expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="unclaimed_jobs"}) == 1
         for: 5m

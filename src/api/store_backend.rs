@@ -13,6 +13,7 @@ use super::call::{FromResponse, MethodCall, PendingResponse, PlainMethod, block_
 use super::{Scope, Store};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::lock_record::LockEvent;
+use crate::base::replaced_schedules::ReplacedSchedule;
 use crate::base::role_records::RoleRecord;
 use crate::base::sync::oneshot::Receiver;
 use crate::base::time::Instant;
@@ -143,6 +144,15 @@ impl Store {
     ) -> Arc<RoleRecord> {
         let prefix = self.scope.prefix();
         self.backend.roles().get(kind, &[prefix, name].concat(), &[prefix, directory].concat())
+    }
+
+    /// Notes that a stored schedule differs from a runner's, until the result is dropped.
+    ///
+    /// `name` and `key` lack the prefix of this handle.
+    pub(crate) fn note_replaced_schedule(&self, name: &[u8], key: &[u8]) -> Arc<ReplacedSchedule> {
+        let prefix = self.scope.prefix();
+        let schedules = &self.backend.roles().replaced_schedules;
+        schedules.add(self.now(), &[prefix, name].concat(), &[prefix, key].concat())
     }
 
     /// Counts an event in the metrics of locks. Without the metrics, `event` is not called.

@@ -147,6 +147,8 @@ alarm_kinds! {
     ///
     /// The last job of the schedule has not ended, no runner is left, or the runners fail.
     ScheduleStalled = "schedule_stalled",
+    /// A stored schedule has differed for ten minutes from the definition of a runner on this node.
+    ScheduleReplaced = "schedule_replaced",
     /// A queue that is not paused has had ready jobs, and no claimed one, for a minute.
     UnclaimedJobs = "unclaimed_jobs",
     /// A queue has ready jobs, but its workers hang in jobs that have no time limit.

@@ -23,6 +23,7 @@ pub mod members;
 mod park;
 pub mod poll_records;
 pub mod random;
+pub mod replaced_schedules;
 #[cfg(feature = "metrics")]
 pub mod role_metrics;
 pub mod role_records;

@@ -11,6 +11,7 @@ use super::alarm::{Alarm, AlarmKind};
 use super::label_value::label_value;
 use super::lock_record::LockRecord;
 use super::poll_records::PollRecords;
+use super::replaced_schedules::ReplacedSchedules;
 use super::sync::Mutex;
 use super::time::Instant;
 
@@ -38,6 +39,7 @@ pub struct RoleRecords {
     pub locks: LockRecord,
     /// The polls of each running loop.
     pub polls: PollRecords,
+    pub replaced_schedules: ReplacedSchedules,
 }
 
 /// The record of one role.
@@ -97,8 +99,9 @@ impl RoleRecords {
         records.retain(|record| is_readable(&record.directory));
         let failing = records.iter().filter_map(|record| record.failure_alarm(now));
         let stalled = records.iter().filter_map(|record| record.stall_alarm(now));
+        let replaced = self.replaced_schedules.alarms(now, &is_readable, MAX_ALARMS);
         let stalled = stalled.chain(self.polls.alarms(now, is_readable, MAX_ALARMS));
-        failing.take(MAX_ALARMS).chain(stalled.take(MAX_ALARMS)).collect()
+        failing.take(MAX_ALARMS).chain(stalled.take(MAX_ALARMS)).chain(replaced).collect()
     }
 }
 

@@ -80,7 +80,7 @@ impl ClientMetrics {
         if gauges.is_empty() && alarms.is_empty() {
             return gauges;
         }
-        for kind in [AlarmKind::RoleStalled, AlarmKind::RoleFailing] {
+        for kind in [AlarmKind::RoleStalled, AlarmKind::RoleFailing, AlarmKind::ScheduleReplaced] {
             let labels = [&labels[..], &[Label::new("kind", kind.name())]].concat();
             let is_raised = alarms.iter().any(|alarm| alarm.kind == kind);
             gauges.insert(Key::from_parts("quorate_alarm", labels), is_raised.into());

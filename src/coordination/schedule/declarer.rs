@@ -9,23 +9,26 @@
 //!   author-alive-<name>     attached to the session of the author
 //! ```
 //!
-//! When only the first key is left, a runner with another definition stores its own, and becomes
-//! the author. No running runner replaces the definition of a living author, so two versions do not
-//! take turns. A runner that replaces nothing needs no session, and costs an idle cluster nothing.
+//! When only the first key is left, a runner with the same definition becomes the author. If none
+//! does so in time, a runner with another definition stores its own, and becomes the author. No
+//! running runner replaces the definition of a living author, so two versions do not take turns.
+//! The runners of a schedule that has never changed need no session, and cost an idle cluster
+//! nothing.
 //!
-//! A definition that does not match the checksum has no author. It comes from `Schedules::declare`,
-//! or from a release that writes no such keys. It stays, because its program may still run.
+//! A definition without a matching checksum has no author. It comes from `Schedules::declare`, or
+//! from a release that writes no such keys. It stays, because its program may still run.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 
 use super::record::{ScheduleDefinition, ScheduleRecord};
 use super::{StoredRecord, end_of_records, read_stored};
 use crate::api::call::CallContext;
-use crate::api::retry::LoopMonitor;
+use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
 use crate::api::{KeyRange, Op, Session, escape_name, unescape_name};
 use crate::base::codec::{Encode, checksum};
@@ -38,6 +41,9 @@ use crate::error::{ErrorKind, Result};
 const AUTHOR: &str = "author-";
 const CHECKSUM: &str = "author-checksum-";
 const ALIVE: &str = "author-alive-";
+
+/// How long the runners with the stored definition have to succeed its author.
+const TAKEOVER_TIME: Duration = Duration::from_secs(2);
 
 pub(super) struct Declarer<'a> {
     context: &'a CallContext,
@@ -53,7 +59,19 @@ enum DeclarationCause {
     Start,
     /// The author of the stored definition may have ended.
     AuthorEnded,
+    /// Like `AuthorEnded`, after the runners with the stored definition have had their time.
+    NoTakeover,
 }
+
+/// What is left to do after a declaration.
+#[derive(PartialEq, Eq)]
+enum DeclarationOutcome {
+    Done,
+    /// Another definition has lost its author, but one of its runners may still take over.
+    Deferred,
+}
+
+type Declarations<'a> = VecDeque<(&'a String, &'a ScheduleDefinition)>;
 
 impl<'a> Declarer<'a> {
     pub(super) fn new(
@@ -75,7 +93,12 @@ impl<'a> Declarer<'a> {
         loop {
             let names = names_without_author(&update);
             let affected = names.iter().filter_map(|name| given.get_key_value(name));
-            self.declare_all(affected.collect(), DeclarationCause::AuthorEnded).await?;
+            let deferred =
+                self.declare_all(affected.collect(), DeclarationCause::AuthorEnded).await?;
+            if !deferred.is_empty() {
+                pause(&self.context.store, TAKEOVER_TIME).await?;
+                self.declare_all(deferred, DeclarationCause::NoTakeover).await?;
+            }
             update = poll_fn(|context| reflector.poll_item(context)).await?;
         }
     }
@@ -91,23 +114,30 @@ impl<'a> Declarer<'a> {
         }
     }
 
-    /// Declares each of the schedules once. A declaration that fails goes after the others.
-    async fn declare_all(
+    /// Declares each of the schedules once, and returns the deferred ones.
+    ///
+    /// A declaration that fails goes after the others.
+    async fn declare_all<'given>(
         &mut self,
-        mut waiting: VecDeque<(&String, &ScheduleDefinition)>,
+        mut waiting: Declarations<'given>,
         cause: DeclarationCause,
-    ) -> Result<()> {
+    ) -> Result<Declarations<'given>> {
         let mut retry = self.monitor.retry();
+        let mut deferred = Declarations::new();
         while let Some((name, definition)) = waiting.pop_front() {
-            if let Err(error) = self.declare(name, definition, cause).await {
-                if error.kind() == ErrorKind::LeaseNotFound {
-                    self.session = None;
+            match self.declare(name, definition, cause).await {
+                Ok(DeclarationOutcome::Done) => {}
+                Ok(DeclarationOutcome::Deferred) => deferred.push_back((name, definition)),
+                Err(error) => {
+                    if error.kind() == ErrorKind::LeaseNotFound {
+                        self.session = None;
+                    }
+                    waiting.push_back((name, definition));
+                    retry.pause_after(error).await?;
                 }
-                waiting.push_back((name, definition));
-                retry.pause_after(error).await?;
             }
         }
-        Ok(())
+        Ok(deferred)
     }
 
     async fn declare(
@@ -115,28 +145,30 @@ impl<'a> Declarer<'a> {
         name: &str,
         new: &ScheduleDefinition,
         cause: DeclarationCause,
-    ) -> Result<()> {
+    ) -> Result<DeclarationOutcome> {
         let context = self.context;
         loop {
             let (old, revision) = read_stored(context, name).await?;
             let is_start = cause == DeclarationCause::Start;
-            let replaces = match &old {
-                StoredRecord::Decoded(record) if record.definition == *new => false,
-                StoredRecord::Decoded(record) => {
-                    is_start || self.is_abandoned(name, record).await?
-                }
+            let is_same = old.has_definition(new);
+            let writes = match &old {
+                StoredRecord::Decoded(_) if is_start => !is_same,
+                StoredRecord::Decoded(record) => self.is_abandoned(name, record).await?,
                 // A process that runs an old release may restart during an upgrade. It must not
                 // erase the progress that a newer release has written for the schedule.
                 StoredRecord::Undecodable => false,
                 StoredRecord::Missing | StoredRecord::Deleted | StoredRecord::Corrupt => is_start,
             };
-            if !replaces {
-                return Ok(());
+            if !writes {
+                return Ok(DeclarationOutcome::Done);
+            }
+            if !is_same && cause == DeclarationCause::AuthorEnded {
+                return Ok(DeclarationOutcome::Deferred);
             }
 
-            let is_change = !matches!(old, StoredRecord::Missing);
+            let becomes_author = !matches!(old, StoredRecord::Missing);
             let mut author_puts = Vec::new();
-            if is_change {
+            if becomes_author {
                 let lease = self.lease().await?;
                 author_puts.push(Op::put(author_key(CHECKSUM, name), checksum_of(new)));
                 author_puts.push(Op::put(author_key(ALIVE, name), "").lease(lease));
@@ -144,26 +176,25 @@ impl<'a> Declarer<'a> {
             let record = old.redefined(new, self.clock.now());
             let txn = record.txn(context, name, revision)?.then(author_puts);
             if context.run(txn).await?.succeeded() {
-                if is_change {
+                if becomes_author && !is_same {
                     tracing::warn!(
                         schedule = %Escaped(&name), old = %Escaped(&old), new = %Escaped(&new),
                         "a runner has changed a schedule"
                     );
                 }
-                return Ok(());
+                return Ok(DeclarationOutcome::Done);
             }
         }
     }
 
     /// Returns whether the definition in `record` has an author that has ended.
     ///
-    /// A new author also writes the record, so the result holds while the record is unchanged.
+    /// Each change of the author also writes the record, so the result holds while the record is
+    /// unchanged.
     async fn is_abandoned(&self, name: &str, record: &ScheduleRecord) -> Result<bool> {
-        let read = |kind| self.context.run(self.context.store.get(author_key(kind, name)));
-        let expected = checksum_of(&record.definition);
-        let has_author =
-            read(CHECKSUM).await?.kv.is_some_and(|kv| kv.value() == expected.as_bytes());
-        Ok(has_author && read(ALIVE).await?.kv.is_none())
+        let context = self.context;
+        Ok(has_author(context, name, &record.definition).await?
+            && context.run(context.store.get(author_key(ALIVE, name))).await?.kv.is_none())
     }
 
     async fn lease(&mut self) -> Result<LeaseId> {
@@ -190,6 +221,16 @@ fn names_without_author(update: &RangeUpdate) -> BTreeSet<String> {
             &names(CHECKSUM) - &names(ALIVE)
         }
     }
+}
+
+/// Returns whether `definition` has an author, which may have ended.
+pub(super) async fn has_author(
+    context: &CallContext,
+    name: &str,
+    definition: &ScheduleDefinition,
+) -> Result<bool> {
+    let stored = context.run(context.store.get(author_key(CHECKSUM, name))).await?.kv;
+    Ok(stored.is_some_and(|kv| kv.value() == checksum_of(definition).as_bytes()))
 }
 
 /// Returns the operations that delete the keys of a schedule's author.

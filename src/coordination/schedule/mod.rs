@@ -44,6 +44,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
+use self::declarer::{delete_author, has_author};
 pub use self::definition::{MissedRuns, Schedule};
 use self::deletion::{delete_record, was_deleted};
 pub use self::info::{ScheduleInfo, ScheduleSummary};
@@ -122,7 +123,8 @@ impl Schedules {
     /// that this build cannot read, is replaced. The schedule is then new: it is not paused, and
     /// its counts start at 0.
     ///
-    /// A runner that was given another definition replaces this one only when it starts again.
+    /// A runner that was given another definition replaces this one only when it starts again, and
+    /// raises an [alarm](crate::alarm::AlarmKind::ScheduleReplaced) until then.
     ///
     /// At the start of a service, pass the schedules to [`run`](Self::run), which survives outages.
     ///
@@ -136,13 +138,15 @@ impl Schedules {
             let (name, definition) = checked?;
             loop {
                 let (stored, revision) = read_stored(&context, &name).await?;
-                if matches!(&stored, StoredRecord::Decoded(old) if old.definition == definition) {
+                let is_same = stored.has_definition(&definition);
+                if is_same && !has_author(&context, &name, &definition).await? {
                     return Ok(false);
                 }
+                // Without an author, the definition does not depend on the life of any runner.
                 let record = stored.redefined(&definition, clock.now());
-                let written_at = record.write(&context, &name, revision, None).await?;
-                if written_at.is_some() {
-                    return Ok(true);
+                let txn = record.txn(&context, &name, revision)?.then(delete_author(&name));
+                if context.run(txn).await?.succeeded() {
+                    return Ok(!is_same);
                 }
             }
         })
@@ -312,6 +316,10 @@ enum StoredRecord {
 }
 
 impl StoredRecord {
+    fn has_definition(&self, definition: &ScheduleDefinition) -> bool {
+        matches!(self, Self::Decoded(record) if record.definition == *definition)
+    }
+
     /// Returns the record with which a declaration replaces this one.
     fn redefined(&self, definition: &ScheduleDefinition, now: u64) -> ScheduleRecord {
         match self {

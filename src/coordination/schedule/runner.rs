@@ -28,6 +28,7 @@ use crate::base::codec::checksum;
 use crate::base::escaped::Escaped;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
+use crate::base::replaced_schedules::ReplacedSchedule;
 use crate::base::schedule::Timetable;
 use crate::base::time::Instant;
 use crate::base::wall_clock::WallClock;
@@ -56,7 +57,8 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 ///
 /// The runner first [declares](Schedules::declare) the schedules that it was given. If that changes
 /// a schedule or brings back a deleted one, it logs a warning with the definitions, and holds a
-/// session from then on. When that session ends, a runner that was given another definition
+/// session from then on. When that session ends, a runner with the same definition takes over. If
+/// there is none, a runner that was given another definition
 /// [restores its own](crate::guides::schedules#change-or-delete-a-schedule). A runner replaces a
 /// corrupt record, but not a record that a newer release may have written.
 ///
@@ -357,17 +359,22 @@ impl WatchedSchedules {
 
     fn insert(&mut self, kv: &KeyValue, runner: &RunnerContext<'_>) {
         let mut schedule = WatchedSchedule::new(kv, runner.monitor.retry());
-        if let Some(before) = self.remove(kv.key()) {
-            if let Some(own) = runner.given.get(&schedule.name)
-                && before.definition() == Some(own)
-                && let Some(stored) = schedule.definition().filter(|stored| *stored != own)
-            {
-                let schedule = &schedule.name;
+        let before = self.remove(kv.key());
+        if let Some(own) = runner.given.get(&schedule.name)
+            && let Some(stored) = schedule.definition().filter(|stored| *stored != own)
+        {
+            let name = schedule.name.as_str();
+            if before.as_ref().is_some_and(|before| before.definition() == Some(own)) {
                 tracing::warn!(
-                    schedule = schedule.as_str(), own = %Escaped(&own), stored = %Escaped(&stored),
+                    schedule = name, own = %Escaped(&own), stored = %Escaped(&stored),
                     "the schedule of a runner was replaced"
                 );
             }
+            let ongoing = before.as_ref().and_then(|before| before.alarm.clone());
+            let note = || runner.context.store.note_replaced_schedule(name.as_bytes(), kv.key());
+            schedule.alarm = Some(ongoing.unwrap_or_else(note));
+        }
+        if let Some(before) = before {
             schedule.log = before.log;
             schedule.has_written_last = before.replaced_at == Some(kv.mod_revision());
         }
@@ -476,6 +483,8 @@ struct WatchedSchedule {
     agenda_time: Option<AgendaTime>,
     /// Whether a run of this version of the record has found an unfinished job of the schedule.
     is_waiting: bool,
+    /// Set while the stored definition differs from the one that this runner was given.
+    alarm: Option<Arc<ReplacedSchedule>>,
     retry: Retry,
     /// Each schedule has its own limit, so that one failing schedule does not hide another.
     log: LogLimit,
@@ -523,6 +532,7 @@ impl WatchedSchedule {
             not_before: None,
             agenda_time: None,
             is_waiting: false,
+            alarm: None,
             retry,
             log: LogLimit::default(),
         }

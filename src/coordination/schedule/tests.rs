@@ -14,6 +14,7 @@ use crate::base::sync::Mutex;
 use crate::base::wall_clock::{MAX_TIME, to_system_time};
 use crate::coordination::Enqueue;
 use crate::error::ErrorKind;
+use crate::requests::Backend;
 use crate::state_machine::queue::{JobKey, JobPart};
 
 const HOUR: u64 = 3_600_000;
@@ -522,4 +523,33 @@ fn a_member_reads_the_records_of_a_runner() {
         assert_eq!(outline.last_job, bench.info("a").last_job);
         assert_eq!(outline.missing_runs().unhandled, Some(12 * HOUR));
     }
+}
+
+/// SCH-18
+#[test]
+fn a_runner_has_an_alarm_while_another_definition_stays_stored() {
+    let bench = ScheduleBench::new();
+    let alarms = || {
+        let alarms = bench.node.roles().alarms(bench.store.now(), |_| true);
+        Vec::from_iter(alarms.iter().map(|alarm| format!("{}: {}", alarm.kind, alarm.problem)))
+    };
+    let other = || Schedule::every("a", Duration::from_secs(1), bench.job());
+    let mut runner = bench.start([bench.hourly("a")]);
+    let replace_for_an_hour = |hour, runner: &mut ScheduleRunner| {
+        bench.schedules.declare(other()).wait().unwrap();
+        bench.run_at(hour * HOUR + 7, runner);
+        assert_eq!(alarms(), [""; 0]);
+        bench.run_at((hour + 1) * HOUR, runner);
+        let expected = "schedule_replaced: the stored schedule \"a\" differs from the definition \
+                        of a runner in this process";
+        assert_eq!(alarms(), [expected]);
+    };
+
+    replace_for_an_hour(10, &mut runner);
+    bench.schedules.declare(bench.hourly("a")).wait().unwrap();
+    bench.run_at(11 * HOUR + 1, &mut runner);
+    assert_eq!(alarms(), [""; 0]);
+    replace_for_an_hour(11, &mut runner);
+    drop(runner);
+    assert_eq!(alarms(), [""; 0]);
 }

@@ -14,6 +14,9 @@ const DAILY: u64 = 86_400;
 /// Longer than the TTL of a runner's session.
 const SETTLING_TIME: Duration = Duration::from_secs(20);
 
+/// Longer than a runner waits for another one to take over as the author.
+const RESTORE_TIME: Duration = Duration::from_secs(3);
+
 struct Service {
     cluster: Cluster,
     store: Store,
@@ -71,7 +74,7 @@ fn a_definition_returns_when_the_runner_that_has_replaced_it_ends() {
     let old = service.start("exits", HOURLY);
     service.assert_settles(Duration::ZERO, Some(HOURLY));
     old.stop();
-    service.assert_settles(Duration::from_secs(1), Some(1));
+    service.assert_settles(RESTORE_TIME, Some(1));
 
     service.start("is killed", HOURLY);
     service.assert_settles(Duration::ZERO, Some(HOURLY));
@@ -89,10 +92,38 @@ fn a_rollback_works_whichever_runner_ends_first() {
         service.assert_settles(Duration::ZERO, Some(1));
         for index in order {
             new[index].stop();
-            service.cluster.run_for(Duration::from_secs(1)).unwrap();
+            service.cluster.run_for(RESTORE_TIME).unwrap();
         }
         service.assert_settles(Duration::ZERO, Some(HOURLY));
     }
+}
+
+/// SCH-16
+#[test]
+fn a_definition_stays_while_any_of_its_runners_runs() {
+    let service = Service::new();
+    service.start("old", HOURLY);
+    let author = service.start("new", 1);
+    service.start("also new", 1);
+    author.stop();
+    service.assert_settles(SETTLING_TIME, Some(1));
+
+    let last = service.start("third", 1);
+    service.cluster.crash_client("also new").unwrap();
+    service.assert_settles(SETTLING_TIME, Some(1));
+    last.stop();
+    service.assert_settles(RESTORE_TIME, Some(HOURLY));
+}
+
+/// SCH-16
+#[test]
+fn a_declaration_of_the_stored_definition_outlasts_its_author() {
+    let service = Service::new();
+    service.start("old", HOURLY);
+    let new = service.start("new", 1);
+    assert!(!schedules(&service.store).declare(every(&service.store, 1)).wait().unwrap());
+    new.stop();
+    service.assert_settles(RESTORE_TIME, Some(1));
 }
 
 /// SCH-16: The runners of the first release write the same as `declare`, and have no session.
@@ -103,17 +134,17 @@ fn runners_leave_a_declaration_and_a_deletion_that_no_session_backs() {
     let new = service.start("new", 1);
     schedules(&service.store).declare(every(&service.store, DAILY)).wait().unwrap();
     new.stop();
-    service.assert_settles(Duration::from_secs(1), Some(DAILY));
+    service.assert_settles(RESTORE_TIME, Some(DAILY));
 
     let new = service.start("new again", 1);
     assert!(service.store.schedules().delete("s").wait().unwrap());
     new.stop();
-    service.assert_settles(Duration::from_secs(1), None);
+    service.assert_settles(RESTORE_TIME, None);
     let left = service.store.range(KeyRange::all()).include_reserved().wait().unwrap().kvs;
     assert_eq!(left.len(), 1, "only the marker of the deletion stays: {left:?}");
 
     let back = service.start("brings it back", 1);
     service.assert_settles(Duration::ZERO, Some(1));
     back.stop();
-    service.assert_settles(Duration::from_secs(1), Some(HOURLY));
+    service.assert_settles(RESTORE_TIME, Some(HOURLY));
 }

@@ -5,8 +5,9 @@
 //! restore. So both counters jump to a *mark* that rises with the wall clock, faster than a cluster
 //! writes. Every cluster therefore stays below the mark, and a later restore begins above it.
 //!
-//! A user can put the revision above the mark, but never the index. Such a revision jumps by as
-//! many writes as were possible since the mark passed the index of the backup.
+//! A user can put the revision above the mark. Such a revision jumps by as many writes as were
+//! possible since the mark passed the index of the backup. Only a restore with a wrong clock puts
+//! the index above the mark, and later restores then need `above` until the mark has passed it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -100,7 +101,9 @@ impl RestoreJump {
         let is_foreign = index.get() > mark_at(PLAUSIBLE_TIMES.end);
         let indexes = if is_foreign { mark } else { mark.saturating_sub(index.get()) };
         if indexes == 0 {
-            return Err(refuse("before the backup was taken"));
+            return Err(refuse(
+                "before the backup was taken, unless its cluster was restored with a wrong clock",
+            ));
         }
         let revisions = mark.saturating_sub(revision.get()).max(indexes.div_ceil(2));
         Ok(Self { indexes, revisions })

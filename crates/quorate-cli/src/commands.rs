@@ -226,6 +226,15 @@ pub(crate) fn load(
         out.note(format_args!("warning: the state of {path} ends at {end}"));
     }
     let directory = status.directory.as_ref();
+    if let Some((directory, state)) = directory.zip(status.state.as_ref())
+        && state.applied > directory.committed
+    {
+        let first = directory.committed.get() + 1;
+        out.note(format_args!(
+            "{path} does not show whether its log entries from {first} on were committed: they are \
+             included"
+        ));
+    }
     if directory.is_some_and(|directory| directory.is_diverged || directory.is_outdated) {
         out.note(format_args!("warning: {path} is marked as diverged or outdated"));
     }

@@ -285,7 +285,9 @@ fn a_backup_of_a_killed_member_has_every_acknowledged_write_of_its_directory() {
         backup.args(["backup", "--json", "data", "rescued"]);
         backup.current_dir(cluster.processes.dir(name));
         let text = super::try_check(backup, 0, "").unwrap();
-        text.contains(r#""keys":5"#) && !text.contains("warning")
+        text.contains(r#""keys":5"#)
+            && text.contains("whether its log entries")
+            && !text.contains("warning")
     };
     // A write is acknowledged when a majority has it.
     assert!(["a", "b", "c"].into_iter().filter(has_all_keys).count() >= 2);

@@ -15,7 +15,7 @@ use quorate::internals::{
     ConfState, ErrorInternals, Genesis, InitialData, MachineLimits, Member, MemberIdentity,
     MemberPlan, OldFiles, SecretSeed, Settings, SnapshotMetadata,
 };
-use quorate::{ClusterId, Config, Error, ErrorKind, Index, Result, Term};
+use quorate::{ClusterId, Config, Error, ErrorKind, FormatRange, Index, Result, Term};
 
 /// The default number of members.
 const DEFAULT_MEMBERS: usize = 3;
@@ -232,7 +232,8 @@ fn prepare_directories(machines: &Machines, seed: Seed) -> Result<()> {
     voters.sort_unstable();
     let conf = ConfState { voters, ..ConfState::default() };
     let genesis = Genesis {
-        format: machines[0].settings.agreed_formats.newest(),
+        // Machines with the next release upgrade a cluster that this release has created.
+        format: machines[0].settings.agreed_formats.newest().min(FormatRange::SUPPORTED.newest()),
         cluster: ClusterId::new(rng.number() | 1),
         members: members.collect(),
         metadata: SnapshotMetadata { index: Index::new(GENESIS_INDEX), term: Term::new(1), conf },

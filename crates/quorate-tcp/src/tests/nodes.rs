@@ -62,7 +62,7 @@ fn a_node_rejects_oversized_and_garbage_search_frames_and_continues() {
         (b"quorate?", b"", "the hello is truncated"),
         (b"quorate?\x01\x01\x05name", b"", "the hello is truncated"),
         (b"quorate?\x01\x01\x01\xffa:1", b"", "is not UTF-8"),
-        (b"quorate?\x02\x03", b"", "the sender supports formats 2 to 3"),
+        (b"quorate?\x08\x09", b"", "the sender supports formats 8 to 9"),
     ];
     for (hello, message, expected) in cases {
         let reason = send(&address, hello, message).read_text();

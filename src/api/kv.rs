@@ -473,7 +473,7 @@ pub(super) fn encode_attempt(
     if !restriction.fences.is_empty() {
         scope.check_fences()?;
     }
-    let payload = command.downgraded(|| store.info().format).encode_with(&restriction);
+    let payload = command.encode_with(&restriction);
 
     check_request_size(payload.len(), &store.backend_limits())?;
     store.backend().check_quota(command)?;
@@ -513,7 +513,7 @@ pub(crate) fn encode_relayed(
 
     access.limit_attempt(command, &mut sent)?;
     sent.attributes.extend(access.restriction(command).attributes);
-    let payload = command.downgraded(|| store.info().format).encode_with(&sent);
+    let payload = command.encode_with(&sent);
     check_request_size(payload.len().saturating_sub(MAX_STAMP_BYTES), &limits)?;
     Ok(payload)
 }

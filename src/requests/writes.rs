@@ -44,8 +44,8 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::requests::Response;
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, Command, CommandResponse, MAX_WINDOW, decode_proposal, encoded_sequence,
-    set_header,
+    COMMAND_HEADER_BYTES, Command, CommandResponse, MAX_WINDOW, decode_proposal, downgrade,
+    encoded_format, encoded_sequence, set_header,
 };
 
 /// A large write waits longer before it is resent: one retry interval per 4 KiB, up to 15
@@ -230,9 +230,7 @@ impl PendingWrites {
         }
         let deadline = deadline.min(cx.now().after(MAX_WAIT));
         cx.add_deadline(deadline);
-        let sequence = self.next_sequence();
-        let watermark = self.base;
-        set_header(&mut payload, cx.format(), &cx.origin(sequence, watermark));
+        stamp(&mut payload, cx, self.next_sequence(), self.base);
         self.window.push_back(Some(PendingWrite {
             owner,
             payload: payload.freeze(),
@@ -285,6 +283,10 @@ impl PendingWrites {
                 && !pending.is_sent_on(route)
                 && may_send(self.next_unsent, pending)
             {
+                // Only a backend with a route knows the format of its cluster.
+                if encoded_format(&pending.payload) > Some(cx.format()) {
+                    pending.payload = downgrade(&pending.payload, cx.format());
+                }
                 bytes += pending.payload.len();
                 if !batch.is_empty() && bytes > max_bytes {
                     break;
@@ -535,7 +537,7 @@ impl PendingWrites {
         for (sequence, slot) in (self.base..).zip(&mut self.window) {
             let Some(pending) = slot else { continue };
             let mut payload = BytesMut::from(std::mem::take(&mut pending.payload));
-            set_header(&mut payload, cx.format(), &cx.origin(sequence, self.base));
+            stamp(&mut payload, cx, sequence, self.base);
             pending.payload = payload.freeze();
         }
         self.rewind();
@@ -574,6 +576,12 @@ impl PendingWrites {
         }
         assert!(self.next_unsent <= self.window.len(), "the sent writes are in the window");
     }
+}
+
+/// Writes the header. Its format is newer than that of the backend if the command needs that.
+fn stamp(payload: &mut BytesMut, cx: &impl AgentContext, sequence: u64, watermark: u64) {
+    let format = cx.format().max(encoded_format(payload).unwrap_or_default());
+    set_header(payload, format, &cx.origin(sequence, watermark));
 }
 
 fn timeout_error(cx: &impl AgentContext, is_sent: bool) -> Error {

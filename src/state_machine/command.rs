@@ -14,8 +14,6 @@
 //! an unknown field would silently diverge from the members that apply it, so every new field or
 //! variant needs a new format, and decoding accepts only bytes that encoding writes.
 
-use std::borrow::Cow;
-
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::attributes::{AttributeChanges, check_attribute_changes};
@@ -256,7 +254,8 @@ impl Command {
         }
     }
 
-    /// Encodes the command, and reserves space for the header, which [`set_header`] fills in.
+    /// Encodes the command, and reserves space for the header, which [`set_header`] fills in. Until
+    /// then, the header has only the [format](Self::format) that the command needs.
     pub fn encode(&self) -> BytesMut {
         self.encode_with(&Restriction::default())
     }
@@ -277,6 +276,7 @@ impl Command {
         let stamp_bytes = restriction.client.as_ref().map_or(0, |stamp| stamp.name.len() + 32);
         let mut payload = BytesMut::with_capacity(value_bytes + 64 + stamp_bytes);
         payload.put_bytes(0, COMMAND_HEADER_BYTES);
+        payload[0] = self.format().get();
         self.encode_to(&mut payload);
         restriction.append_to(&mut payload);
         payload
@@ -341,22 +341,6 @@ impl Command {
             | Self::ProcessGone { .. }
             | Self::ProcessConnected { .. } => Format::FIRST,
         }
-    }
-
-    /// Returns a caller's command without the options that are newer than the format of the
-    /// cluster. So the call works before the format has risen, and only lacks its improvement.
-    pub fn downgraded(&self, cluster_format: impl FnOnce() -> Format) -> Cow<'_, Self> {
-        let needed = self.format();
-        let format = if needed > Format::FIRST { cluster_format() } else { needed };
-        let mut command = Cow::Borrowed(self);
-        if format < needed {
-            match command.to_mut() {
-                Self::Job(job) => job.downgrade(format),
-                Self::Txn(txn) => txn.downgrade(format),
-                _ => {}
-            }
-        }
-        command
     }
 
     /// Returns whether the command can change the keys or the history of the store.
@@ -615,21 +599,44 @@ pub fn encoded_raise(payload: &[u8]) -> Option<Format> {
 /// Like [`set_header`], with the oldest format that has the command.
 #[cfg(any(test, feature = "internals"))]
 pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
-    let format = decode_unstamped(payload).map_or(Format::FIRST, |command| command.format());
-    set_header(payload, format, origin);
+    set_header(payload, encoded_format(payload).unwrap_or_default(), origin);
 }
 
 /// Writes the header into the space that [`Command::encode`] reserved, overwriting any old header.
 pub fn set_header(payload: &mut BytesMut, format: Format, origin: &Origin) {
-    #[cfg(any(test, feature = "internals"))]
-    crate::base::format::trial::convert_command(payload, COMMAND_HEADER_BYTES, format);
-    let mut header = &mut payload[..COMMAND_HEADER_BYTES];
-    header.put_u8(format.get());
+    set_format(payload, format);
+    let mut header = &mut payload[1..COMMAND_HEADER_BYTES];
     header.put_u64_le(origin.node.get());
     header.put_u64_le(origin.incarnation.get());
     header.put_u64_le(origin.boot.get());
     header.put_u64_le(origin.sequence);
     header.put_u64_le(origin.watermark);
+}
+
+fn set_format(payload: &mut BytesMut, format: Format) {
+    #[cfg(any(test, feature = "internals"))]
+    crate::base::format::trial::convert_command(payload, COMMAND_HEADER_BYTES, format);
+    payload[0] = format.get();
+}
+
+/// Encodes a caller's proposal in the older `format`, without the options that this format lacks.
+///
+/// So the call works before the format has risen, and only lacks its improvement.
+pub fn downgrade(payload: &[u8], format: Format) -> Bytes {
+    let mut payload = BytesMut::from(payload);
+    set_format(&mut payload, format);
+    let body = payload.split_off(COMMAND_HEADER_BYTES).freeze();
+    let (mut command, restriction) =
+        decode_body(body, usize::MAX).expect("this process has checked and encoded the command");
+    match &mut command {
+        Command::Job(job) => job.downgrade(format),
+        Command::Txn(txn) => txn.downgrade(format),
+        _ => {}
+    }
+    assert!(command.format() <= format, "a caller's command has a form in each format");
+    command.encode_to(&mut payload);
+    restriction.append_to(&mut payload);
+    payload.freeze()
 }
 
 /// Like [`decode_proposal`], but drops the restriction.

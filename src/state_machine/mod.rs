@@ -111,8 +111,8 @@ pub use clock::TickDemand;
 pub use command::set_origin;
 pub use command::{
     COMMAND_HEADER_BYTES, Command, MAX_RENEWALS, Origin, decode_command, decode_proposal,
-    decode_request, decode_standing_claim, decode_unstamped, encoded_format, encoded_is_from,
-    encoded_raise, encoded_sequence, set_header,
+    decode_request, decode_standing_claim, decode_unstamped, downgrade, encoded_format,
+    encoded_is_from, encoded_raise, encoded_sequence, set_header,
 };
 pub use command_response::{CommandResponse, Rejection};
 pub use cost::{SMALL_WRITE_BYTES, STEP_COST, estimate_write};

@@ -393,9 +393,11 @@ fn a_command_of_format_2_is_invalid_in_format_1_unless_it_is_downgraded() {
     for command in second_format_samples() {
         assert_eq!(decode_command(payload(&command)), Ok((origin(), command.clone())));
         assert_eq!(decode_in_format_1(&command), Err(Malformed { what: "command format" }));
-        assert_eq!(*command.downgraded(|| Format::SECOND), command);
-        let downgraded = command.downgraded(|| Format::FIRST);
-        assert_eq!(decode_in_format_1(&downgraded).is_ok(), !command.is_from_leader());
+        if !command.is_from_leader() {
+            let downgraded = downgrade(&payload(&command), Format::FIRST);
+            assert_eq!(encoded_format(&downgraded), Some(Format::FIRST));
+            assert_eq!(decode_command(downgraded).unwrap().1.format(), Format::FIRST);
+        }
     }
 }
 

@@ -304,7 +304,7 @@ impl TxnCommand {
         formats.max().unwrap_or(Format::FIRST)
     }
 
-    /// See [`Command::downgraded`](super::Command::downgraded).
+    /// Removes the options that `format` lacks.
     pub(super) fn downgrade(&mut self, format: Format) {
         for op in self.success.iter_mut().chain(&mut self.failure) {
             match op {

@@ -269,3 +269,19 @@ fn a_start_time_is_a_delay_until_the_format_rises() {
     }
     assert_eq!(state_after_coalescing("after"), JobState::Delayed);
 }
+
+/// JOB-37
+#[test]
+fn a_replica_that_has_not_joined_yet_keeps_the_start_time() {
+    let Scenario { cluster, leader, .. } = Scenario::new();
+    let job = |member: &str, span| {
+        let request = cluster.store(member).unwrap().queue("q").enqueue("");
+        start_in(&cluster, request.ordering_key("k").coalesce(), span)
+    };
+    job(&leader, SECOND * 20).wait().unwrap();
+    cluster.join("d", "d").unwrap();
+    assert!(cluster.run_until(SECOND, |cluster| cluster.is_up("d").unwrap()).unwrap());
+    let id = job("d", HOUR).wait().unwrap().id;
+    cluster.run_for(SECOND * 21).unwrap();
+    assert_eq!(state_of(&cluster, &id), JobState::Delayed);
+}

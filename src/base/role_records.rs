@@ -169,7 +169,9 @@ impl RoleRecord {
     }
 
     fn describe(&self) -> String {
-        let Self { kind, name, .. } = self;
+        let kind = self.kind;
+        // A label keeps its quotes, and `Alarm::new` escapes only what changes the layout.
+        let name = self.name.replace('"', "\\\"");
         if name.is_empty() { format!("a further {kind}") } else { format!("the {kind} \"{name}\"") }
     }
 }
@@ -210,6 +212,16 @@ mod tests {
         record.on_stall_ended(at(1000));
         assert_eq!(kinds(&records, 1299), [AlarmKind::RoleStalled]);
         assert_eq!(kinds(&records, 1300), []);
+    }
+
+    #[test]
+    fn a_name_stays_between_its_quotes_and_on_its_line() {
+        let records = RoleRecords::default();
+        records.get("lock", "ü\" \\\"\u{2028}\u{202e}\n".as_bytes(), b"").on_stalled();
+        assert_eq!(
+            records.alarms(at(0), |_| true)[0].problem,
+            r#"the work of the lock "ü\" \x5c\"\u{2028}\u{202e}\x0a" has stalled"#
+        );
     }
 
     #[test]

@@ -160,8 +160,8 @@ pub mod internals {
     };
     pub use crate::tls::{
         ANY_MEMBER, AllowedNames, CLIENTS_AUTHORITY, MEMBERS, MEMBERS_AUTHORITY, MemberNameCheck,
-        OPERATOR, PeerCertificate, TlsContext, TlsOptions, client_credentials, parse_sections,
-        wait_for_distrust,
+        OPERATOR, PeerCertificate, TlsContext, TlsOptions, client_credentials, find_key,
+        parse_sections, wait_for_distrust,
     };
     pub use crate::transport::{PeerListener, mixed_transport};
 }

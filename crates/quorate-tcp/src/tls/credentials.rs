@@ -20,7 +20,9 @@ use super::advice::{
 use super::bundle::MEMBERS_AUTHORITY;
 use super::certificate::{CertificateFields, KeyPurpose, ValidityPeriod, is_signed_by, public_key};
 use super::revocation::RevokedSerials;
-use super::sections::{CERTIFICATE, FileContent, REVOCATION_LIST, sections_of, with_label};
+use super::sections::{
+    CERTIFICATE, FileContent, REVOCATION_LIST, find_key, sections_of, with_label,
+};
 
 /// The certificate of this side with its intermediate certificates, and its key.
 #[derive(Debug)]
@@ -34,12 +36,16 @@ impl OwnCertificate {
     pub(super) fn parse(
         (certificate_file, certificate): FileContent<'_>,
         (key_file, key): FileContent<'_>,
+        options: &TlsOptions,
         provider: &CryptoProvider,
     ) -> Result<Self, String> {
         let path = certificate_file.display();
         let key_path = key_file.display();
-        let chain = parse_certificates((certificate_file, certificate))?;
-        let key = sections_of((key_file, key))?.iter().find_map(private_key).ok_or_else(|| {
+        let chain = parse_certificates((certificate_file, certificate), options)?;
+        let sections = credential_sections((key_file, key), options)?;
+        let key = find_key(&sections, "PRIVATE KEY");
+        let key = key.map_err(|problem| format!("{key_path} {problem}"))?;
+        let key = key.and_then(private_key).ok_or_else(|| {
             format!(
                 "{key_path} contains no unencrypted key in the PEM format: convert the key with \
                  `openssl pkey -in {key_path} -out new.key`"
@@ -104,17 +110,8 @@ impl TrustedCertificates {
         options: &TlsOptions,
         provider: &CryptoProvider,
     ) -> Result<Self, String> {
-        let sections = sections_of((path, content))?;
-        let has = |label| with_label(&sections, label).next().is_some();
-        // Some servers take their revocations from this file, so its author may rely on the list.
-        if has(REVOCATION_LIST) && options.revocations.as_deref() != Some(path) {
-            return Err(format!(
-                "{} has a revocation list, which has no effect among the authorities: remove the \
-                 list, or set this file for the revocations too if the program supports them",
-                path.display()
-            ));
-        }
-        let is_bundle = has(MEMBERS_AUTHORITY);
+        let sections = credential_sections((path, content), options)?;
+        let is_bundle = with_label(&sections, MEMBERS_AUTHORITY).next().is_some();
         let label = if is_bundle { options.other_side.authority_label() } else { CERTIFICATE };
         let certificates = certificates_in(path, &sections, label)?;
         let mut authorities = Vec::new();
@@ -307,8 +304,29 @@ impl TrustedCertificates {
 
 pub(super) fn parse_certificates(
     (path, content): FileContent<'_>,
+    options: &TlsOptions,
 ) -> Result<Vec<CertificateDer<'static>>, String> {
-    certificates_in(path, &sections_of((path, content))?, CERTIFICATE)
+    certificates_in(path, &credential_sections((path, content), options)?, CERTIFICATE)
+}
+
+/// Returns the sections of a file of authorities, of certificates or of a key.
+///
+/// Fails if the file has a revocation list that would be ignored. Some servers take their
+/// revocations from such a file, so its author may rely on the list.
+fn credential_sections(
+    (path, content): FileContent<'_>,
+    options: &TlsOptions,
+) -> Result<Vec<Pem>, String> {
+    let sections = sections_of((path, content))?;
+    let has_list = with_label(&sections, REVOCATION_LIST).next().is_some();
+    if has_list && options.revocations.as_deref() != Some(path) {
+        return Err(format!(
+            "{} has a revocation list, which has no effect in this file: remove the list, or set \
+             this file for the revocations too if the program supports them",
+            path.display()
+        ));
+    }
+    Ok(sections)
 }
 
 fn certificates_in(

@@ -151,7 +151,7 @@ impl FileContents {
         let read_bundle = |path, holder| {
             let content = read_path(path)?;
             CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
-            let chain = parse_certificates((path, &content))?;
+            let chain = parse_certificates((path, &content), options)?;
             // Skip the dates of the certificate in use: `certificate_expired` reports its expiry.
             if in_use.is_none_or(|own| own.key.cert != chain) {
                 check_dates(path, &chain, now.as_secs())?;
@@ -353,6 +353,7 @@ impl CertificateFiles {
         let own = OwnCertificate::parse(
             (certificate_path, &certificate),
             (key_path, &key),
+            &self.options,
             &self.provider,
         )?;
         if let Some(trusted) = shared {

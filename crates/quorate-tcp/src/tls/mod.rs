@@ -64,7 +64,7 @@ pub use self::context::{PeerCertificate, TlsContext, wait_for_distrust};
 use self::files::read_file;
 use self::options::InMemoryFiles;
 pub use self::options::{AllowedNames, MemberNameCheck, TlsOptions};
-pub use self::sections::parse_sections;
+pub use self::sections::{find_key, parse_sections};
 use crate::address::hosts;
 use crate::codec::invalid_data;
 
@@ -154,7 +154,8 @@ impl Tls {
     /// - `private_key` contains the key of the certificate.
     ///
     /// Blanks, line ends and text between the sections have no meaning. A file is invalid if any of
-    /// its sections is incomplete, or has an unknown label.
+    /// its sections is incomplete, or has an unknown label. So is a file with a revocation list,
+    /// which would have no effect, and a `private_key` with two keys.
     ///
     /// You can replace the files at any time and in any way: they are read for each new connection,
     /// and once a second. While the certificate and the key are invalid, for example because only

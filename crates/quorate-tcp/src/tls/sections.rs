@@ -69,6 +69,19 @@ pub(super) fn with_label<'a>(sections: &'a [Pem], label: &str) -> impl Iterator<
     sections.iter().filter(move |section| section.tag() == label).map(Pem::contents)
 }
 
+/// Returns the key whose label has this end, such as `PRIVATE KEY`, if the file has one.
+///
+/// # Errors
+///
+/// If there are several. The text continues a sentence whose subject is the file.
+pub fn find_key<'a>(sections: &'a [Pem], label_end: &str) -> Result<Option<&'a Pem>, String> {
+    let keys = Vec::from_iter(sections.iter().filter(|section| section.tag().ends_with(label_end)));
+    if keys.len() > 1 {
+        return Err(format!("has {} keys: keep only the one in use", keys.len()));
+    }
+    Ok(keys.first().copied())
+}
+
 #[derive(Default)]
 struct SectionReader<'a> {
     sections: Vec<Pem>,

@@ -142,6 +142,38 @@ fn a_whole_chain_and_its_key_count_or_the_file_is_refused() {
 }
 
 #[test]
+fn a_revocation_list_beside_a_certificate_or_a_key_needs_a_file_of_revocations() {
+    let authority = TestAuthority::new();
+    authority.issue("a", 2090);
+    authority.revoke(&["b"]);
+    for (file, index) in [("a.pem", 0), ("a.key", 1)] {
+        let both = [file, "revoked.crl"].map(|file| text(&authority, file)).concat();
+        let load_with = |is_used: bool| {
+            load(both.as_bytes(), |options, path| {
+                let mut paths = ["a.pem", "a.key"].map(|file| authority.dir().join(file));
+                paths[index].clone_from(&path);
+                options.identity = Some(paths.into());
+                options.authorities = Some(authority.dir().join("ca.pem"));
+                options.revocations = is_used.then_some(path);
+            })
+        };
+        assert!(load_with(false).unwrap_err().contains("has a revocation list"), "{file}");
+        assert!(load_with(true).unwrap().contains("RevokedSerials"), "{file}");
+    }
+}
+
+#[test]
+fn a_file_with_two_keys_is_refused() {
+    let authority = TestAuthority::new();
+    authority.issue("a", 2090);
+    authority.issue("b", 2090);
+    let content = ["a.pem", "a.key", "b.key"].map(|file| text(&authority, file)).concat();
+    let loaded =
+        load(content.as_bytes(), |options, path| options.identity = Some((path.clone(), path)));
+    assert!(loaded.unwrap_err().contains("has 2 keys"));
+}
+
+#[test]
 fn a_whole_bundle_counts_or_the_file_is_refused() {
     let keys = encode_sections(&Authorities::create().unwrap());
     let authorities = Authorities::parse(keys.as_bytes(), std::iter::empty()).unwrap();

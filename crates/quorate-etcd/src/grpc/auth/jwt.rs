@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
-use quorate_tcp::internals::parse_sections;
+use quorate_tcp::internals::{find_key, parse_sections};
 use serde_json::{Value, json};
 use tokio_rustls::rustls::pki_types::PrivateSec1KeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -145,10 +145,9 @@ fn login_claim(policy: &AuthPolicy, name: &str) -> String {
 /// Returns the only key whose label has this end, or else the first certificate, in a clean form.
 fn only_key(file: &[u8], label_end: &str) -> Result<Vec<u8>> {
     let sections = parse_sections(file).map_err(|problem| anyhow!("the file {problem}"))?;
-    let keys = Vec::from_iter(sections.iter().filter(|section| section.tag().ends_with(label_end)));
-    ensure!(keys.len() <= 1, "the file has {} keys: keep only the one in use", keys.len());
+    let key = find_key(&sections, label_end).map_err(|problem| anyhow!("the file {problem}"))?;
     let certificate = sections.iter().find(|section| section.tag() == "CERTIFICATE");
-    let key = keys.first().copied().or(certificate);
+    let key = key.or(certificate);
     Ok(key.with_context(|| format!("the file has no section {label_end}"))?.to_string().into())
 }
 

@@ -327,7 +327,7 @@ pub mod config_text {
         deserialize_duration, deserialize_flag, parse_duration, parse_flag, parse_number,
         parse_size,
     };
-    pub use crate::config::mistyped::{check_name, check_path};
+    pub use crate::config::mistyped::{check_name, check_path, check_token};
 }
 
 /// The content of a [`Backup`], for programs that convert it from or to another format.

@@ -106,15 +106,6 @@ pub fn deserialize_flag<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::
     deserialize_with(input, parse_flag)
 }
 
-/// Reads the cluster token. Trimming it would separate the member from those that have not.
-pub(super) fn deserialize_token<'de, D: Deserializer<'de>>(
-    input: D,
-) -> Result<Option<String>, D::Error> {
-    let Some(token) = Option::<String>::deserialize(input)? else { return Ok(None) };
-    check_name("the token", &token).map_err(D::Error::custom)?;
-    Ok(Some(token))
-}
-
 /// A zone or an address in a file. Both may change with each start, so trimming them is safe.
 pub(super) struct TrimmedText(pub(super) String);
 

@@ -17,6 +17,19 @@ pub fn check_name(setting: &str, name: &str) -> Result<()> {
     Err(Error::config(format!("{setting} is {name:?}: {problem}: remove it")))
 }
 
+/// Checks the cluster token of a member without data, whose cluster may run with a mistyped one.
+///
+/// # Errors
+///
+/// Fails like [`check_name`].
+pub fn check_token(setting: &str, token: &str) -> Result<()> {
+    let Some(problem) = name_problem(token) else { return Ok(()) };
+    Err(Error::config(format!(
+        "{setting} is {token:?}: {problem}: remove it; to join members that run with this token, \
+         start this member with * until it has joined"
+    )))
+}
+
 /// Checks the text of a setting that is a path. `./` in front makes any first character valid.
 ///
 /// # Errors

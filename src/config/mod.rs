@@ -129,7 +129,8 @@ impl Config {
     ///
     /// The label protects against seeds that lead to the wrong cluster, and against copies of the
     /// data directories. A [client](crate::client::Connector::cluster_token) can name it too. It is
-    /// not a secret. It has 1 to 255 bytes. Default: "quorate".
+    /// not a secret. It has 1 to 255 bytes. A member without data refuses a
+    /// [mistyped](crate::guides::settings#values) label. Default: "quorate".
     ///
     /// The label "*" matches every label. Members with different labels ignore each other, so to
     /// change the label of a running cluster, first restart all members with "*".

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::VfsSetting;
 #[cfg(feature = "serde")]
-use super::file::{FileValue, TrimmedText, deserialize_token};
+use super::file::{FileValue, TrimmedText};
 use super::memory::MIN_MEMORY_BYTES;
 #[cfg(feature = "serde")]
 use super::validation::is_size;
@@ -133,7 +133,6 @@ macro_rules! define_config {
             wal_dir: Option<PathBuf>,
             #[serde(default)]
             seeds: Vec<TrimmedText>,
-            #[serde(default, deserialize_with = "deserialize_token")]
             cluster_token: Option<String>,
             address: Option<TrimmedText>,
             zone: Option<TrimmedText>,

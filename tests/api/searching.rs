@@ -77,6 +77,24 @@ fn an_empty_node_does_not_join_a_cluster_with_another_token() {
     assert_eq!(summary(&cluster.list()), before);
 }
 
+/// CFG-68
+#[test]
+fn an_empty_node_learns_how_to_join_a_cluster_with_a_mistyped_token() {
+    let cluster = bootstrap(1);
+    cluster.store_at(0).put("k", "v").wait().unwrap();
+    let start =
+        |member, token| cluster.start_with(member, cluster.config(member).cluster_token(token));
+    cluster.crash(0).wait().unwrap();
+    start(0, "prod\n").wait().unwrap();
+    let error = start(1, "prod\n").wait().map(drop).unwrap_err().to_string();
+    assert!(error.contains(r"'\n'") && error.contains("start this member with *"), "{error}");
+    start(1, "*").wait().unwrap();
+    assert_eq!(value(&cluster.store_at(1), "k").unwrap(), b"v");
+    cluster.crash(1).wait().unwrap();
+    start(1, "prod\n").wait().unwrap();
+    assert_eq!(value(&cluster.store_at(1), "k").unwrap(), b"v");
+}
+
 /// `BST-24`, `MEM-4`: the other cluster even has the names and addresses of the members.
 #[test]
 fn a_member_does_not_join_a_cluster_with_another_id() {

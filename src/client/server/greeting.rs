@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::ServedClient;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Revision, Term};
+use crate::base::members::MAX_NAME_BYTES;
 use crate::base::time::Instant;
 use crate::client::frame::{MemberFrame, MemberMessage};
 use crate::client::link::{LinkEnd, LinkFailure};
@@ -43,9 +44,11 @@ impl ServedClient {
         token: &str,
     ) -> Result<MemberMessage> {
         if !tokens_match(&self.server.token, token) {
+            // Both tokens are shown, because they can differ only in an invisible character.
+            let token = String::from_iter(token.chars().take(MAX_NAME_BYTES));
             let text = format!(
-                "the member has the cluster_token {:?}, and the client has another one: correct \
-                 its endpoints or its token",
+                "the member has the cluster_token {:?}, and the client has {token:?}: correct its \
+                 endpoints or its token",
                 self.server.token
             );
             return Err(Error::new(ErrorKind::Foreign, text));

@@ -166,7 +166,6 @@ fn invalid_fields_and_values_are_rejected() {
         (r#""seeds": "x:1""#, "expected a sequence"),
         (r#""voters": 2.5"#, "use a whole number"),
         (r#""autopilot": "maybe""#, "use true or false"),
-        (r#""cluster_token": "t\n""#, r"'\n'"),
         (r#""zone": "'a'""#, "quote"),
     ] {
         let error = parse_with_field(field).unwrap_err();

@@ -15,7 +15,7 @@ use crate::cluster::replication::{
     MemberIdentity, ReplicationSettings, RetentionPolicy, StoredLog,
 };
 use crate::config::Config;
-use crate::config::mistyped::check_name;
+use crate::config::mistyped::{check_name, check_token};
 use crate::error::Result;
 use crate::requests::Limits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
@@ -68,9 +68,10 @@ pub fn open(
 ) -> Result<OpenedMember> {
     let machine_limits = MachineLimits { formats: config.formats, ..machine_limits };
     let dirs = lock(config)?;
-    // A member that exists can open only under its name, even if that is mistyped.
+    // A member that exists needs its name and the token of its cluster, even if they are mistyped.
     if matches!(dirs.identity(), Ok(None)) {
         check_name("name", &config.name)?;
+        check_token("cluster_token", &config.cluster_token)?;
     }
     let settings = replica_settings(config, machine_limits);
 

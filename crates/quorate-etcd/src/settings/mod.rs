@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quorate::Config;
-use quorate::config_text::check_name;
+use quorate::config_text::{check_name, check_token};
 use quorate_etcd::grpc::{AuthSettings, ServiceSettings};
 use quorate_etcd::v2::V2Settings;
 
@@ -191,7 +191,7 @@ impl ServerSettings {
     /// Returns the configuration for an empty directory, which needs a valid `initial-cluster`.
     pub(crate) fn config_without_data(&self) -> Result<Config> {
         let address = self.member.listed_address()?;
-        check_name("initial-cluster-token", &self.token)?;
+        check_token("initial-cluster-token", &self.token)?;
         // A joining member needs the prefix of its cluster, whatever that is.
         if let Some(v2) = self.v2.as_ref().filter(|_| !self.joins) {
             check_name("enable-v2v3", &v2.prefix)?;

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate::admin::Admin;
 use quorate::client::{Connector, Link};
-use quorate::config_text::{check_name, check_path};
+use quorate::config_text::check_path;
 use quorate::{Call, Error, ErrorKind, Store};
 use tokio::runtime::{self, Handle};
 
@@ -261,7 +261,6 @@ impl TcpConnector {
         })?;
         let token = std::env::var_os("QUORATE_CLUSTER_TOKEN").filter(|token| !token.is_empty());
         let token = token.map_or(ANY_TOKEN.into(), |token| token.to_string_lossy().into_owned());
-        check_name("QUORATE_CLUSTER_TOKEN", &token)?;
         Ok(Self { token, ..Self::new([endpoints], Some(tls))? })
     }
 

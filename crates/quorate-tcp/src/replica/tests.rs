@@ -107,6 +107,20 @@ async fn a_new_member_refuses_a_mistyped_name() {
     assert_fails(&variables, r#"name is "a\r""#, r"'\r'").await;
 }
 
+/// CFG-68
+#[tokio::test]
+async fn only_a_member_without_data_refuses_a_mistyped_token() {
+    let folder = tempfile::tempdir().unwrap();
+    let with = |token| format!("{};CLUSTER_TOKEN={token}", dev_variables(folder.path()));
+    for token in ["prod", "prod\n", "\"prod\""] {
+        let replica = Replica::open(read(&with(token)).unwrap()).await.unwrap();
+        replica.node().close(TIMEOUT).await.unwrap();
+    }
+    let members = TestAuthority::new();
+    let variables = format!("{};CLUSTER_TOKEN=prod\n", working_variables(&members));
+    assert_fails(&variables, r#"cluster_token is "prod\n""#, r"'\n'").await;
+}
+
 #[test]
 fn the_ports_follow_the_address_and_the_dashboard_stays_private() {
     let ports = |changes| {
@@ -146,7 +160,6 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("ELECTION_TIMEOUT=500", "\"100ms\""),
         ("QUOTA_BYTES=1 gig", "\"1GiB\""),
         ("RETAIN_TIME=30M", "months and years"),
-        ("CLUSTER_TOKEN=prod\n", r"'\n'"),
         ("CREDENTIALS=members.pem\r", r"'\r'"),
         ("TLS_KEY=~/key;TLS_CA=a;TLS_CERT=b;TLS_CLIENTS_CA=c", "only a shell expands"),
         ("LISTEN_DASHBOARD=8080", "\"8080\" is invalid: use IP:PORT"),

@@ -163,8 +163,8 @@ fn a_replica_whose_directory_is_deleted_can_be_backed_up() {
     service.check("bootstrap --node a", 0, "has bootstrapped");
     let mut client = service.command("client", "worker.pem");
     TestProcess::start("client", client.env("QUORATE_CLUSTER_TOKEN", "quorate")).succeeds();
-    let client = TestProcess::start("client", client.env("QUORATE_CLUSTER_TOKEN", "staging"));
-    assert_fails(client, &["has the cluster_token"]);
+    let client = TestProcess::start("client", client.env("QUORATE_CLUSTER_TOKEN", "quorate\n"));
+    assert_fails(client, &[r#"has the cluster_token "quorate", and the client has "quorate\n""#]);
 
     fs::rename(service.processes.dir("a"), service.processes.dir("deleted")).unwrap();
     service.wait_for("status", |text| text.contains("deleted or replaced"));

@@ -13,7 +13,7 @@ use quorate::internals::corrupt_state;
 use quorate::schedule::{MissedRuns, Schedule};
 use quorate::{
     Access, Bytes, Inbox, KeyRange, Lane, LinkFaults, LocalCluster, Node, NodeId, Peer, Result,
-    Store, Transport,
+    Revision, Store, Transport,
 };
 
 use super::clients::Started;
@@ -614,26 +614,48 @@ fn a_schedule_that_no_runner_handles_is_an_alarm_unless_it_is_paused() -> Result
     runner.join().unwrap()
 }
 
-/// Overwrites one key `times` times. Returns whether its first version is still readable.
-fn keeps_overwrites(store: &Store, key: &[u8], value_bytes: usize, times: usize) -> Result<bool> {
+/// Overwrites one key `times` times, and returns the revision of its first version.
+fn overwrite(store: &Store, key: &[u8], value_bytes: usize, times: usize) -> Result<Revision> {
     let put = || store.put(key, vec![7; value_bytes]).timeout(TIMEOUT).wait();
     let first = put()?.header.revision;
     for _ in 0..times {
         put()?;
     }
-    match store.get(key).at(first).wait() {
+    Ok(first)
+}
+
+fn is_readable(store: &Store, revision: Revision) -> Result<bool> {
+    match store.get("k").at(revision).wait() {
         Err(error) if error.is_compacted() => Ok(false),
-        result => Ok(result?.kv.is_some()),
+        result => result.map(|_| true),
     }
+}
+
+/// Overwrites one key `times` times. Returns whether its first version is still readable.
+fn keeps_overwrites(store: &Store, value_bytes: usize, times: usize) -> Result<bool> {
+    is_readable(store, overwrite(store, b"k", value_bytes, times)?)
+}
+
+/// Overwrites one key, and waits for the compaction of its first version, which comes with a tick.
+fn overwrite_until_compacted(
+    cluster: &LocalCluster,
+    key: &[u8],
+    value_bytes: usize,
+    times: usize,
+) -> Result<()> {
+    let store = cluster.store_at(0);
+    let first = overwrite(&store, key, value_bytes, times)?;
+    cluster.wait_until("a compaction", || !is_readable(&store, first).unwrap());
+    Ok(())
 }
 
 /// CMP-15: Large values leave the memory, so they need no compaction even with a small budget.
 #[test]
 fn a_retention_wins_over_the_default_size_of_the_history() -> Result<()> {
     let by_time = open_with(1, |_, config| config.retain_time(DAY));
-    assert!(keeps_overwrites(&by_time.store_at(0), b"k", 1 << 20, 80)?);
+    assert!(keeps_overwrites(&by_time.store_at(0), 1 << 20, 80)?);
     let by_count = open_with(1, |_, config| config.retain_revisions(1000).memory_bytes(8 << 20));
-    assert!(keeps_overwrites(&by_count.store_at(0), b"k", 100_000, 80)?);
+    assert!(keeps_overwrites(&by_count.store_at(0), 100_000, 80)?);
     for cluster in [by_time, by_count] {
         wait_for_problems(&cluster, "short_history", &[]);
     }
@@ -644,14 +666,14 @@ fn a_retention_wins_over_the_default_size_of_the_history() -> Result<()> {
 #[test]
 fn a_history_that_is_shorter_than_its_retention_is_an_alarm() -> Result<()> {
     let cluster = open_with(1, |_, config| config.retain_time(DAY).memory_bytes(8 << 20));
-    assert!(!keeps_overwrites(&cluster.store_at(0), &b"k".repeat(60_000), 0, 200)?);
+    overwrite_until_compacted(&cluster, &b"k".repeat(60_000), 0, 200)?;
     wait_for_problems(&cluster, "short_history", &["memory"]);
     wait_for_no_alarm(&cluster, 0, AlarmKind::Memory);
 
     let cluster = open_with(1, |_, config| config.retain_revisions(50).quota_bytes(2 << 20));
-    assert!(!keeps_overwrites(&cluster.store_at(0), b"k", 100_000, 30)?);
+    overwrite_until_compacted(&cluster, b"k", 100_000, 30)?;
     wait_for_problems(&cluster, "short_history", &["quota"]);
-    keeps_overwrites(&cluster.store_at(0), b"k", 1, 60)?;
+    overwrite(&cluster.store_at(0), b"k", 1, 60)?;
     wait_for_problems(&cluster, "short_history", &[]);
     Ok(())
 }

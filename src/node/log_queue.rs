@@ -13,8 +13,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use crate::base::duration_histogram::DurationHistogram;
 #[cfg(feature = "metrics")]
+use crate::base::duration_histogram::DurationHistogram;
 use crate::base::escaped::Escaped;
 use crate::base::ids::Index;
 use crate::base::sync::channel::{self, Receiver, RecvTimeoutError, Sender};

@@ -175,7 +175,8 @@ impl Node {
     ///
     /// Only this replica needs the file. [`backup`](Self::backup) describes the data of the new
     /// cluster, and has an example. Jobs and due times of schedules since the backup can run again,
-    /// and delays continue with the time that was left at the backup.
+    /// and delays continue with the time that was left at the backup. A job with
+    /// [`at`](crate::queue::Enqueue::at) keeps its time.
     ///
     /// # Errors
     ///

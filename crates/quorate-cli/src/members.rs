@@ -144,7 +144,7 @@ pub(crate) fn bootstrap(cluster: &Cluster, arguments: &ArgMatches, out: &mut Out
     if path.is_some() {
         out.note(format_args!(
             "jobs and due times of schedules since the backup can run again, and delays and TTLs \
-             continue with the time that was left at the backup"
+             continue with the time that was left at the backup, unless a job has a fixed time"
         ));
     }
     Ok(())

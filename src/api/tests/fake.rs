@@ -127,7 +127,9 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
     };
     let cluster = ClusterId::new(9);
     let members = vec![member];
-    let machine = StateMachine::new(Genesis { cluster, members, metadata, ..Genesis::default() });
+    let format = Format::SECOND;
+    let machine =
+        StateMachine::new(Genesis { format, cluster, members, metadata, ..Genesis::default() });
     let reader = machine.reader();
 
     let state = FakeNodeState {
@@ -621,7 +623,7 @@ impl Backend for FakeNode {
 
     fn info(&self) -> BackendInfo {
         BackendInfo {
-            format: Format::FIRST,
+            format: Format::SECOND,
             cluster: ClusterId::new(9),
             member: MEMBER,
             term: Term::new(3),

@@ -10,9 +10,11 @@ use super::{Queue, metadata};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call, unexpected_response};
 use crate::api::{KeyRange, KeyValue, Op, client_names};
 use crate::base::ids::{LeaseId, Revision};
+use crate::base::time::whole_millis;
+use crate::base::wall_clock::since_epoch;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Lookup, Request};
-use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
+use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState, StartRecord};
 
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1000;
@@ -386,6 +388,15 @@ impl QueueReader {
                 Err(error) => return Err(error),
             };
         }
+        let mut remaining = record.deadline(state).map(|at| at.saturating_sub(now));
+        if state == JobState::Delayed
+            && let Some(start) = self.get_at(job.of(JobPart::Start), revision).await?
+        {
+            // After an outage, the start time comes before the end of the delay.
+            let StartRecord { time, backoff_until } = StartRecord::of(&start);
+            let until_start = time.saturating_sub(whole_millis(since_epoch()));
+            remaining = remaining.min(Some(until_start.max(backoff_until.saturating_sub(now))));
+        }
         Ok(JobInfo {
             id: String::from_utf8_lossy(job.id).into_owned(),
             state,
@@ -397,9 +408,7 @@ impl QueueReader {
             lease: kv.lease(),
             client: None,
             age: Duration::from_millis(now.saturating_sub(record.since)),
-            remaining: record
-                .deadline(state)
-                .map(|at| Duration::from_millis(at.saturating_sub(now))),
+            remaining: remaining.map(Duration::from_millis),
         })
     }
 }

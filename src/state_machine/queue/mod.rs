@@ -47,11 +47,9 @@ pub use self::claim::{
     SMALL_CLAIM_BYTES,
 };
 pub use self::index::{JobIndex, QueueCounts};
-#[cfg(any(test, feature = "internals"))]
-pub use self::record::StartRecord;
 pub use self::record::{
-    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, WorkerRecord,
-    receipt,
+    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, StartRecord,
+    WorkerRecord, receipt,
 };
 pub use self::shares::RetryWaitEnd;
 pub(super) use self::step::{JobContext, JobStep};

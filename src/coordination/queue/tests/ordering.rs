@@ -202,3 +202,14 @@ fn a_stale_dead_letter_never_runs_last() {
     assert!(queue.cancel(second).wait().unwrap());
     assert_eq!(all_keys(&queue.store), [""; 0]);
 }
+
+/// JOB-37: after an outage, the delay of a job ends later than its start time.
+#[test]
+fn the_remaining_time_of_a_job_ends_with_its_start_time() {
+    let (_node, queue, _session) = open_queue();
+    let now = wall_time();
+    let request = queue.enqueue("").id("job");
+    request.starting_at(now + SECOND * 100, now - SECOND * 900).wait().unwrap();
+    let remaining = queue.info("job").wait().unwrap().unwrap().remaining.unwrap();
+    assert!((SECOND * 50..=SECOND * 101).contains(&remaining), "{remaining:?}");
+}

@@ -29,8 +29,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let mut units = text.split(|character: char| !character.is_alphabetic());
     if units.any(|unit| unit == "M" || unit.starts_with(['y', 'Y'])) || lower.contains("month") {
         return Err(format!(
-            "invalid duration {text:?}: months and years are not supported: use m for minutes, or \
-             d for days"
+            "invalid duration {text:?}: months and years are not supported, and M can mean months: \
+             for minutes, write a lower-case m; for days, write d"
         ));
     }
     // `humantime` overflows at 584 years of milliseconds, but the largest number means "never".
@@ -44,7 +44,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     });
     let is_safe = !joins_numbers && lower.matches(char::is_numeric).count() <= MAX_DURATION_DIGITS;
     let duration = is_safe.then(|| humantime::parse_duration(&lower).ok()).flatten();
-    let examples = r#""100ms", "1.5s", "1h30m", "1d""#;
+    // The examples also suit the CLI's `--timeout`, which is from 2 s to a day.
+    let examples = r#""2500ms", "2.5s", "1h30m", "1d""#;
     duration.ok_or_else(|| format!("invalid duration {text:?} (examples: {examples})"))
 }
 

@@ -1,4 +1,4 @@
-//! Finds what a file of variables has left in a name or a path: a line end, a quote or a `~`.
+//! Finds what a file of variables has left in a name or a path, such as a line end or a quote.
 //!
 //! Such a setting is refused, and never corrected. A node may have stored data under the mistyped
 //! text, and the corrected text would lead to an empty directory or to another cluster.
@@ -11,10 +11,11 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 ///
-/// Fails if the name begins with a quote, or has an invisible character at either end.
+/// Fails if the name has a quote or an invisible character at either end, or contains a comment or
+/// a variable.
 pub fn check_name(setting: &str, name: &str) -> Result<()> {
     let Some(problem) = name_problem(name) else { return Ok(()) };
-    Err(Error::config(format!("{setting} is {name:?}: {problem}: remove it")))
+    Err(Error::config(format!("{setting} is {name:?}: {problem}: correct it")))
 }
 
 /// Checks the cluster token of a member without data, whose cluster may run with a mistyped one.
@@ -25,8 +26,8 @@ pub fn check_name(setting: &str, name: &str) -> Result<()> {
 pub fn check_token(setting: &str, token: &str) -> Result<()> {
     let Some(problem) = name_problem(token) else { return Ok(()) };
     Err(Error::config(format!(
-        "{setting} is {token:?}: {problem}: remove it; to join members that run with this token, \
-         start this member with * until it has joined"
+        "{setting} is {token:?}: {problem}: correct it; to join members that run with this \
+         token, start this member with * until it has joined"
     )))
 }
 
@@ -34,8 +35,8 @@ pub fn check_token(setting: &str, token: &str) -> Result<()> {
 ///
 /// # Errors
 ///
-/// Fails if the path contains a control character or a comment, if one of its parts has an
-/// invisible character at either end, or if it begins with a quote, `~` or a variable.
+/// Fails like [`check_name`]. Also fails if the path contains a control character, if one of its
+/// parts has an invisible character at either end, or if it begins with `~` or `%`.
 pub fn check_path(setting: &str, path: &Path) -> Result<()> {
     let text = path.to_string_lossy();
     let mut parts = text.split(std::path::is_separator);
@@ -43,8 +44,6 @@ pub fn check_path(setting: &str, path: &Path) -> Result<()> {
         format!("it contains the character {character:?}")
     } else if let Some(first) = text.chars().next().filter(|first| "~$%".contains(*first)) {
         format!("it begins with {first}, which only a shell expands")
-    } else if text.contains(" # ") {
-        "it contains a comment".to_owned()
     } else if let Some(problem) = name_problem(&text).or_else(|| parts.find_map(invisible_end)) {
         problem
     } else {
@@ -57,8 +56,19 @@ pub fn check_path(setting: &str, path: &Path) -> Result<()> {
 }
 
 fn name_problem(name: &str) -> Option<String> {
-    let quote = || name.starts_with(['"', '\'']).then(|| "it begins with a quote".to_owned());
-    invisible_end(name).or_else(quote)
+    // Editors and web pages replace plain quotes by those of the range.
+    let is_quote = |character| matches!(character, '"' | '\'' | '‘'..='‟');
+    // Kubernetes leaves `$(X)` as it is if `X` is undefined, and never expands `$X` or `${X}`.
+    let problem = if name.starts_with('$') || name.contains("${") || name.contains("$(") {
+        "it contains a variable that was not expanded"
+    } else if name.contains(" # ") {
+        "it contains a comment"
+    } else if name.starts_with(is_quote) || name.ends_with(is_quote) {
+        "it begins or ends with a quote"
+    } else {
+        return invisible_end(name);
+    };
+    Some(problem.to_owned())
 }
 
 fn invisible_end(text: &str) -> Option<String> {

@@ -127,6 +127,10 @@ fn a_mistyped_directory_is_refused_with_its_cause() {
         ("%APPDATA%\\volume", "only a shell expands"),
         ("\"/volume\"", "quote"),
         ("/volume # the disk", "comment"),
+        ("v/${POD}", "variable"),
+        ("v/$(POD_NAME)/data", "variable"),
+        ("v\"", "quote"),
+        ("“v”", "quote"),
     ] {
         for config in [Config::new("a", path), Config::new("a", "d").wal_dir(path)] {
             let error = config.validate().unwrap_err().to_string();
@@ -137,6 +141,26 @@ fn a_mistyped_directory_is_refused_with_its_cause() {
     for path in ["./~/volume", "/my volume/#1", "/Bob's/$x", "/cafe\u{301}", r"C:\PROGRA~1"] {
         Config::new("a", path).validate().unwrap();
     }
+    Config::new("a", r"\\host\C$\James'\data (1)").validate().unwrap();
+}
+
+/// CFG-68
+#[test]
+fn a_mistyped_name_is_refused_with_its_cause() {
+    for (name, cause) in [
+        ("$(POD_NAME)", "variable"),
+        ("a-${N}", "variable"),
+        ("$HOSTNAME", "variable"),
+        ("a # first", "comment"),
+        ("a'", "quote"),
+        ("‘a’", "quote"),
+    ] {
+        let error = check_name("name", name).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+    for name in ["C$", "a$b", "a#1", "Bob's (1)"] {
+        check_name("name", name).unwrap();
+    }
 }
 
 #[test]
@@ -145,6 +169,7 @@ fn invalid_fields_and_values_are_rejected() {
         (r#""heartbeat": "1s""#, "unknown field `heartbeat`"),
         (r#""retain_time": "-1h""#, r#"invalid duration "-1h""#),
         (r#""retain_time": "30M""#, "months and years"),
+        (r#""retain_time": "1H30M""#, "for minutes, write a lower-case m"),
         (r#""retain_time": "1 Month""#, "months and years"),
         (r#""retain_time": "1d1y""#, "months and years"),
         (r#""retain_time": "1 30m""#, r#"invalid duration "1 30m""#),

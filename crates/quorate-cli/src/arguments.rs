@@ -62,8 +62,11 @@ fn cluster_options() -> [Arg; 8] {
 
 /// Parses a duration, or a number of seconds.
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = parse_number(text).map(Duration::from_secs).or_else(|_| parse_duration(text))?;
-    TIMEOUTS.contains(&timeout).then_some(timeout).ok_or("it must be from 2s to 1d".to_owned())
+    let timeout = match text.trim().parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => Some(parse_duration(text)?),
+    };
+    timeout.filter(|timeout| TIMEOUTS.contains(timeout)).ok_or("it must be from 2s to 1d".into())
 }
 
 /// Returns the commands that read a directory, a backup or a cluster.
@@ -114,7 +117,7 @@ fn file_commands() -> [Command; 3] {
 fn cluster_commands() -> [Command; 13] {
     let value = Arg::new("value").value_name("VALUE").allow_negative_numbers(true);
     // In a script, the standard input can be anything, such as a list that the script is reading.
-    let source = ArgGroup::new("source").args(["value", "stdin"]).required(true);
+    let value = value.required_unless_present("stdin").conflicts_with("stdin");
     let keys = || range().map(|arg| arg.conflicts_with("key"));
     let selection = ArgGroup::new("keys").args(["key", "prefix", "start", "end"]).multiple(true);
     let backup = option("from", "FILE", "Uploads this backup, and starts with its data");
@@ -122,9 +125,10 @@ fn cluster_commands() -> [Command; 13] {
     [
         Command::new("put")
             .about("Writes a key")
+            // An `ArgGroup` would show the alternatives too, but clap prints groups before the key.
+            .override_usage("quorate put [OPTIONS] <KEY> <VALUE|--stdin>")
             .args([key().required(true), value.value_parser(value_parser!(OsString))])
-            .args([flag("stdin", "Reads the value from the standard input"), allow_empty()])
-            .group(source),
+            .args([flag("stdin", "Reads the value from the standard input"), allow_empty()]),
         Command::new("delete")
             .about("Deletes a key, or a range of keys")
             .args([key(), allow_empty()])
@@ -159,6 +163,7 @@ fn unlock() -> Command {
         .after_help("The holder may still be running. Its session and its other locks stay.")
         .arg(name.required(true).value_parser(value_parser!(OsString)))
         .arg(number("token", "Only the holder with this token; required if there are several"))
+        .arg(allow_empty())
 }
 
 fn credentials() -> Command {

@@ -32,6 +32,11 @@ const OTHER_INPUT: InputNames =
     InputNames { path: "other", wal_dir: "other-wal-dir", aside: "other-aside" };
 
 pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let mut hint = values::has_unread_escapes(arguments)
+        .then_some("the arguments count as typed: if a table has printed them, add --escaped");
+    if let Some(hint) = hint.take_if(|_| !reports_misses(name, arguments)) {
+        out.note(hint);
+    }
     let is_clean = dispatch(name, arguments, out)?;
     if let Some(items) = listed_items(name, arguments).filter(|_| !out.has_rows && !out.is_json) {
         let limit = match out.searched {
@@ -42,10 +47,23 @@ pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Resul
         out.note(format_args!("there are no {items}{limit}"));
     }
     let has_missed = !is_clean || (listed_items(name, arguments).is_some() && !out.has_rows);
-    if has_missed && values::has_unread_escapes(arguments) {
-        out.note("the arguments count as typed: if a table has printed them, add --escaped");
+    if let Some(hint) = hint.filter(|_| has_missed) {
+        out.note(hint);
     }
     Ok(is_clean)
+}
+
+/// Returns whether a wrong name makes a command return false or list nothing.
+///
+/// The other commands accept any name, or fail. They print the hint about `--escaped` before they
+/// ask for a confirmation, wait or change anything.
+fn reports_misses(name: &str, arguments: &ArgMatches) -> bool {
+    !arguments.contains_id("node")
+        && matches!(
+            (name, arguments.subcommand_name()),
+            ("keys" | "get" | "history" | "usage" | "delete" | "unlock" | "schedules", _)
+                | ("queues", Some("list" | "retry" | "cancel"))
+        )
 }
 
 /// Returns what a command lists, for the message about an empty list.

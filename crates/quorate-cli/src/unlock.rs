@@ -26,7 +26,7 @@ pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
     let token = arguments.get_one("token").copied().map(Revision::new);
     let store = cluster.store(out)?;
     let entries = list_entries(cluster, name, out)?;
-    let Some(holder) = choose_holder(&entries, &escape(name), token, out)? else {
+    let Some(holder) = choose_holder(&entries, &shown(name), token, out)? else {
         return Ok(false);
     };
 
@@ -36,7 +36,7 @@ pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
          guard, but its other work can overlap with the next holder",
     );
     let token = holder.contender.token;
-    out.confirm(format_args!("free the holder of {} with the token {token}", escape(name)))?;
+    out.confirm(format_args!("free the holder of {} with the token {token}", shown(name)))?;
     let Some(revision) = delete_key(cluster, &store, &holder.contender)? else {
         out.note(format_args!(
             "the holder with the token {token} has already left: nothing has changed"
@@ -112,9 +112,14 @@ fn choose_holder<'a>(
     bail!("{name} has {count} holders: choose one with --token N")
 }
 
+/// Returns a name for use in a sentence, where an empty one would leave a gap.
+fn shown(name: &[u8]) -> String {
+    if name.is_empty() { r#""""#.to_owned() } else { escape(name) }
+}
+
 fn describe(holder: &LockEntry) -> String {
     let LockEntry { name, kind, contender, address, held, .. } = holder;
-    let mut text = format!("{} ({kind}) is held by {contender}", escape(name));
+    let mut text = format!("{} ({kind}) is held by {contender}", shown(name));
     if let Some(address) = address {
         text += &format!(" at {address}");
     }

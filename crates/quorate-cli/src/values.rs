@@ -39,13 +39,15 @@ pub(crate) fn check_empty(arguments: &ArgMatches, label: &str, input: &[u8]) -> 
     Ok(())
 }
 
-/// Returns whether an argument looks like a cell of a table, although `--escaped` is not set.
+/// Returns whether a key or a name looks like a cell of a table, although `--escaped` is not set.
 pub(crate) fn has_unread_escapes(arguments: &ArgMatches) -> bool {
     if let Some((_, arguments)) = arguments.subcommand() {
         return has_unread_escapes(arguments);
     }
     let of_id = |id: &clap::Id| arguments.try_get_many::<OsString>(id.as_str()).ok().flatten();
-    let mut all = arguments.ids().filter_map(of_id).flatten().map(|typed| typed.as_encoded_bytes());
+    // A value selects nothing, and JSON often has backslashes.
+    let names = arguments.ids().filter(|id| *id != "value");
+    let mut all = names.filter_map(of_id).flatten().map(|typed| typed.as_encoded_bytes());
     !arguments.get_flag("escaped")
         && all.any(|typed| unescape(typed).is_ok_and(|bytes| bytes != typed))
 }

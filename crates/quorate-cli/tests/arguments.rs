@@ -229,3 +229,65 @@ fn a_mistyped_path_creates_no_files() {
     let names = fs::read_dir(member.root.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(names.count(), 2, "only the member's directory and the input exist");
 }
+
+#[test]
+fn the_usage_has_the_order_of_the_arguments() {
+    let member = Member::start("a");
+    let usage = "Usage: quorate put [OPTIONS] <KEY> <VALUE|--stdin>";
+    member.check(&["put", "--help"], 0, usage);
+    member.check(&["put", "k"], 2, usage);
+    member.check(&["put", "k", "v", "--stdin"], 2, usage);
+    member.check(&["put"], 2, "<KEY>\n  <VALUE>");
+}
+
+#[test]
+fn a_cell_without_the_flag_gets_one_hint() {
+    let member = Member::start("a");
+    member.store.queue(r"a b\c").enqueue("").wait().unwrap();
+    let hints = |line: &str, name| {
+        let arguments = line.split(' ').map(|word| if word == "NAME" { name } else { word });
+        let out = member.command().arg("--yes").args(arguments).output().unwrap();
+        String::from_utf8(out.stderr).unwrap().matches("add --escaped").count()
+    };
+    for line in [
+        "queues pause NAME",
+        "queues resume NAME",
+        "queues pause q --scope NAME",
+        "queues clear NAME",
+        "queues clear NAME --outcomes",
+        "queues retry NAME --all",
+        "schedules reset NAME",
+        "unlock NAME",
+        "members remove NAME",
+        "members transfer NAME",
+        "put NAME v",
+    ] {
+        assert_eq!(hints(line, r"a b\\c"), 1, "{line}");
+        assert_eq!(hints(&format!("{line} --escaped"), r"a b\\c"), 0, "{line}");
+        assert_eq!(hints(line, "plain"), 0, "{line}");
+    }
+    assert_eq!(hints("put k NAME", r"a b\\c"), 0);
+}
+
+#[test]
+fn a_timeout_may_have_a_fraction_and_its_examples_are_valid() {
+    let member = Member::start("a");
+    member.check(&["keys", "--timeout", "20.5"], 0, "");
+    for timeout in ["1.5", "1e99", "nan"] {
+        member.check(&["keys", "--timeout", timeout], 2, "from 2s to 1d");
+    }
+    let out = member.command().args(["keys", "--timeout", "soon"]).output().unwrap();
+    let error = String::from_utf8(out.stderr).unwrap();
+    let examples = Vec::from_iter(error.split_once("examples").unwrap().1.split('"').skip(1));
+    assert!(!examples.is_empty(), "{error}");
+    for example in examples.into_iter().step_by(2) {
+        member.check(&["completions", "bash", "--timeout", example], 0, "");
+    }
+}
+
+#[test]
+fn an_unset_variable_selects_no_lock() {
+    let member = Member::start("a");
+    member.check(&["unlock", "", "--yes"], 2, "NAME is empty");
+    member.check(&["unlock", "", "--yes", "--allow-empty"], 1, r#""" has no holder"#);
+}

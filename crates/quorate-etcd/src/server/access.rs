@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context, Result};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::header::{
@@ -14,7 +15,7 @@ use axum::http::header::{
     ORIGIN, VARY,
 };
 use axum::http::uri::Authority;
-use axum::http::{HeaderValue, Method, StatusCode};
+use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 
@@ -29,14 +30,14 @@ pub(crate) struct BrowserAccess {
 }
 
 impl BrowserAccess {
-    pub(crate) fn new(values: &SettingValues) -> Self {
+    pub(crate) fn new(values: &SettingValues) -> Result<Self> {
         let has_star = |name| values.list(name).any(|item| item == "*");
-        let origins = Vec::from_iter(values.list("cors").map(as_sent_by_browsers));
+        let origins = values.list("cors").map(parse_origin).collect::<Result<_>>()?;
         let hosts = Vec::from_iter(values.list("host-whitelist").map(String::from));
-        Self {
+        Ok(Self {
             origins: (!has_star("cors")).then_some(origins),
             hosts: (!hosts.is_empty() && !has_star("host-whitelist")).then_some(hosts),
-        }
+        })
     }
 
     /// Wraps all routes of a port, so that they refuse the origins that `cors` does not allow.
@@ -69,6 +70,27 @@ impl BrowserAccess {
         let origin = request.headers().get(ORIGIN)?;
         origins.iter().any(|allowed| origin == allowed).then(|| origin.clone())
     }
+}
+
+/// Parses an item of `cors`. Fails for an item that can match no request.
+fn parse_origin(typed: &str) -> Result<String> {
+    let origin = as_sent_by_browsers(typed);
+    // A page that is a local file has the origin `null`.
+    let is_valid = matches!(&*origin, "*" | "null") || origin_of(&origin).as_ref() == Some(&origin);
+    is_valid.then_some(origin).with_context(|| {
+        format!(
+            "cors has {typed:?}, which is no origin: write SCHEME://HOST or SCHEME://HOST:PORT, \
+             such as https://app.example, or only * for all origins"
+        )
+    })
+}
+
+/// Returns the scheme, the host and the port of a URL, unless the host is a pattern.
+fn origin_of(url: &str) -> Option<String> {
+    let url = Uri::try_from(url).ok()?;
+    let host = url.host().filter(|host| !host.is_empty() && !host.contains('*'))?;
+    let port = url.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
+    Some(format!("{}://{host}{port}", url.scheme()?))
 }
 
 /// Returns an origin in lower case, and without a final slash or the default port of its scheme.

@@ -176,7 +176,7 @@ impl ServerSettings {
                 has_certificate_users: values.is_true("client-cert-auth"),
             },
             has_json_gateway: values.is_true("enable-grpc-gateway"),
-            browser_access: BrowserAccess::new(values),
+            browser_access: BrowserAccess::new(values)?,
             client_urls,
             http_urls: values.urls("listen-client-http-urls")?,
             metrics_urls: values.urls("listen-metrics-urls")?,

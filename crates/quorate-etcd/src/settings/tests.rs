@@ -52,6 +52,23 @@ fn a_setting_that_is_a_number_is_the_same_number_in_the_yaml_file() {
 }
 
 #[test]
+fn an_origin_that_no_browser_sends_is_refused() {
+    for origin in [
+        "app.example",
+        "app.example:8080",
+        "https://app.example/page",
+        "https://*.example",
+        "https://user@app.example",
+        "https://app.example:port",
+    ] {
+        let flags = format!("--cors http://good,{origin}");
+        assert_fails(settings(&flags), &format!("cors has {origin:?}"));
+        assert_fails(settings(&flags), "write SCHEME://HOST");
+    }
+    settings("--cors *,null,HTTPS://App:443/,http://[::1]:3000,chrome-extension://id").unwrap();
+}
+
+#[test]
 fn no_command_has_a_setting_twice() {
     for table in [SERVER, GATEWAY, RESTORE] {
         assert_eq!(

@@ -203,8 +203,9 @@ fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> R
 /// # Unknown fields
 ///
 /// While two versions of a program run, the older one reads values with fields that its type does
-/// not know. With [`Json`], a put after a typed read of its key keeps these fields, also nested
-/// ones. Any other put replaces the whole value, and so does [`replace`](Self::replace).
+/// not know. With [`Json`], once a typed read has found such fields in a key, a put of that key
+/// keeps them, also nested ones. Any other put replaces the whole value, and so does
+/// [`replace`](Self::replace).
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -228,6 +229,12 @@ fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> R
 ///
 /// - Every typed read counts, through any handle of the same node or client: a get, a range, a
 ///   cache, an event, a read in a transaction, and [`decode`](Self::decode).
+/// - If the read has found nothing unknown, the put overwrites a field that another writer has
+///   added since, like any other change. A [transaction](crate::Store::transact), a lock or a
+///   condition on the revision prevents that.
+/// - A variant that `#[serde(other)]` has caught counts as an unknown field. It stays until the
+///   caller sets another variant or the type omits its field. If it is a key of a map, that map
+///   counts as an array.
 /// - A field that the type knows and removes stays removed with all its contents, such as a cleared
 ///   `Option` or an entry of a map. A field with an `alias` is written under its new name only.
 /// - The put fails with [`is_invalid`](Error::is_invalid) if an unknown field is inside an array
@@ -343,8 +350,8 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Writes an owned or borrowed `value` under `key`: see [`Put`].
     ///
-    /// After a typed read of the key, the put keeps its [unknown fields](Self#unknown-fields). If
-    /// that is ambiguous, or if the value cannot be encoded, the put fails with
+    /// Once a typed read has found [unknown fields](Self#unknown-fields) in the key, the put keeps
+    /// them. If that is ambiguous, or if the value cannot be encoded, the put fails with
     /// [`is_invalid`](crate::Error::is_invalid), and nothing is written.
     pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Put {
         let key = key.into_bytes();

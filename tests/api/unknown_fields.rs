@@ -1,6 +1,6 @@
 //! Two versions of a service share JSON values, and the older one lacks some fields (HLP-22).
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ test_both! {
     an_ambiguous_write_changes_nothing,
     replace_drops_unknown_fields,
     a_key_that_a_transaction_only_writes_is_not_read,
+    a_transaction_keeps_an_unknown_variant,
+    only_a_read_that_finds_something_unknown_counts,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -591,4 +593,171 @@ fn every_entry_of_a_large_map_can_change() {
         map.values_mut().for_each(|plain| plain.t = Status::Closed);
     });
     assert!(written.unwrap() == map("Closed"));
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum State {
+    #[serde(alias = "Started")]
+    Running,
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "t")]
+enum Event {
+    Set {
+        state: State,
+    },
+    Reset {
+        state: State,
+    },
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "t", content = "c")]
+enum Command {
+    Add(u32),
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Counted<T> {
+    n: u32,
+    #[serde(alias = "old")]
+    e: T,
+}
+
+async fn a_transaction_keeps_an_unknown_variant(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    store.put("k", r#"{"n":1,"e":{"t":"New","u":1}}"#).await?;
+    let add = store.transact(async |tx| {
+        let mut value = tx.typed::<Counted<Event>>().get("k").await?.unwrap();
+        value.n += 1;
+        tx.typed::<Counted<Event>>().put("k", value)
+    });
+    add.await?;
+    assert_eq!(text(&store, "k").await, r#"{"n":2,"e":{"t":"New","u":1}}"#);
+    Ok(())
+}
+
+async fn only_a_read_that_finds_something_unknown_counts(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let values = store.typed::<Counted<State>>();
+    store.put("k", r#"{"n":1,"e":"Running"}"#).await?;
+    let value = values.get("k").await?.unwrap().value;
+    store.put("k", r#"{"n":1,"e":"Running","u":1}"#).await?;
+    values.put("k", value).await?;
+    assert_eq!(text(&store, "k").await, r#"{"n":1,"e":"Running"}"#);
+    Ok(())
+}
+
+#[test]
+fn an_unknown_variant_without_a_tag_stays_until_the_caller_sets_another() {
+    const PAUSED: &str = r#"{"n":1,"e":"Paused"}"#;
+    check_cases! {
+        Counted<State>: PAUSED, |c| c.n = 2 => Ok(r#"{"n":2,"e":"Paused"}"#);
+        Counted<State>: PAUSED, |c| c.e = State::Running => Ok(r#"{"n":1,"e":"Running"}"#);
+        Counted<Option<State>>: PAUSED, |c| c.e = None => Ok(r#"{"n":1,"e":null}"#);
+        Counted<State>: r#"{"n":1,"old":"Paused"}"#, |_| () => Ok(PAUSED);
+        Counted<State>: r#"{"n":1,"e":{"Paused":null}}"#, |c| c.n = 2 =>
+            Ok(r#"{"n":2,"e":{"Paused":null}}"#);
+        Counted<State>: r#"{"n":1,"e":"Started","u":1}"#, |_| () =>
+            Ok(r#"{"n":1,"e":"Running","u":1}"#);
+        Flat<Counted<State>>: r#"{"id":1,"n":1,"e":"Paused"}"#, |f| f.id = 2 =>
+            Ok(r#"{"id":2,"n":1,"e":"Paused"}"#);
+        State: r#""Paused""#, |_| () => Ok(r#""Paused""#);
+        State: r#""Paused""#, |s| *s = State::Running => Ok(r#""Running""#);
+    }
+}
+
+#[test]
+fn an_unknown_tag_stays_until_the_caller_sets_another() {
+    const NEW: &str = r#"{"t":"New"}"#;
+    const FIELDS: &str = r#"{"t":"New","state":7,"u":1}"#;
+    const NESTED: &str = r#"{"t":"Set","state":"Paused"}"#;
+    check_cases! {
+        Counted<Event>: r#"{"n":1,"e":{"t":"New","u":1}}"#, |c| c.n = 2 =>
+            Ok(r#"{"n":2,"e":{"t":"New","u":1}}"#);
+        Counted<Event>: r#"{"n":1,"e":{"t":"New"}}"#, |c| c.n = 2 =>
+            Ok(r#"{"n":2,"e":{"t":"New"}}"#);
+        Flat<Event>: r#"{"id":1,"t":"New","u":1}"#, |f| f.id = 2 =>
+            Ok(r#"{"id":2,"t":"New","u":1}"#);
+        Event: FIELDS, |_| () => Ok(FIELDS);
+        Event: FIELDS, |e| *e = Event::Set { state: State::Running } => Err("\"state\"");
+        Event: NEW, |e| *e = Event::Set { state: State::Running } =>
+            Ok(r#"{"t":"Set","state":"Running"}"#);
+        Event: NESTED, |_| () => Ok(NESTED);
+        Event: NESTED, |e| *e = Event::Reset { state: State::Unknown } =>
+            Ok(r#"{"t":"Reset","state":"Paused"}"#);
+    }
+}
+
+#[test]
+fn an_unknown_adjacent_tag_stays_until_the_caller_sets_another() {
+    check_cases! {
+        Counted<Command>: r#"{"n":1,"e":{"t":"New"}}"#, |c| c.n = 2 =>
+            Ok(r#"{"n":2,"e":{"t":"New"}}"#);
+        Command: r#"{"t":"New"}"#, |c| *c = Command::Add(1) => Ok(r#"{"t":"Add","c":1}"#);
+    }
+}
+
+#[test]
+fn an_unchanged_array_keeps_its_unknown_variants() {
+    const STATES: &str = r#"{"n":1,"e":["Paused","Running","Stopped"]}"#;
+    const EVENTS: &str = r#"[{"t":"New"},{"t":"Newer","u":1}]"#;
+    check_cases! {
+        Counted<Vec<State>>: STATES, |_| () => Ok(STATES);
+        Counted<BTreeSet<State>>: STATES, |c| c.n = 1 => Ok(STATES);
+        Counted<Vec<State>>: STATES, |c| c.e.push(State::Running) => Err("\"e[0]\"");
+        Counted<Vec<State>>: STATES, |c| c.e.clear() => Ok(r#"{"n":1,"e":[]}"#);
+        Vec<Event>: EVENTS, |_| () => Ok(EVENTS);
+        Counted<Vec<State>>: r#"{"n":1,"e":["Started"],"u":1}"#, |c| c.e.push(State::Running) =>
+            Ok(r#"{"n":1,"e":["Running","Running"],"u":1}"#);
+    }
+}
+
+#[test]
+fn the_values_of_a_map_keep_their_unknown_variants() {
+    let map = |first: &str| {
+        let entries = Vec::from_iter((1001..3000).map(|key| format!(r#""{key}":"New{key}""#)));
+        format!(r#"{{"1000":"{first}",{}}}"#, entries.join(","))
+    };
+    let (_cluster, store) = Via::Node.open_single();
+    let written = write_back::<BTreeMap<u32, State>>(&store, &map("Paused"), |map| {
+        map.insert(1000, State::Running);
+    });
+    assert!(written.unwrap() == map("Running"));
+}
+
+#[test]
+fn an_unchanged_map_keeps_the_unknown_variants_in_its_keys() {
+    type Totals = Counted<BTreeMap<State, u32>>;
+
+    const TOTALS: &str = r#"{"n":1,"e":{"Paused":1,"Running":2,"Stopped":3}}"#;
+    check_cases! {
+        Totals: TOTALS, |c| c.n = 2 => Ok(r#"{"n":2,"e":{"Paused":1,"Running":2,"Stopped":3}}"#);
+        Totals: TOTALS, |c| c.e.extend([(State::Running, 3)]) => Err("\"e.Paused\"");
+        Totals: TOTALS, |c| c.e.clear() => Ok(r#"{"n":1,"e":{}}"#);
+    }
+}
+
+#[test]
+fn a_fallback_variant_does_not_hide_a_changed_adjacent_tag() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "t", content = "c")]
+    enum Change {
+        Open(Account),
+        Close(Account),
+        #[serde(other)]
+        Unknown,
+    }
+
+    check_cases! {
+        Change: r#"{"t":"Open","c":{"balance":1,"x":1}}"#, |c| *c = Change::Close(ELEVEN) =>
+            Err("\"c.x\"");
+    }
 }

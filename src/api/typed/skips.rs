@@ -1,9 +1,11 @@
-//! Parses JSON, and notices whether the type may have skipped a field.
+//! Parses JSON, and notices whether the type may have skipped a field or the name of a variant.
 //!
 //! A struct skips a field through `deserialize_ignored_any`. A flattened struct and an enum with a
 //! tag first buffer their fields through `deserialize_any`, and then skip them out of sight. A type
 //! that calls neither method has used every field, so its reads need no further check. The crate
 //! `serde_ignored` reports only the first case.
+//!
+//! An enum with `#[serde(other)]` skips a name that is not in its list of variants.
 
 use std::cell::Cell;
 use std::fmt;
@@ -19,15 +21,31 @@ pub(super) struct Parsed<T> {
 }
 
 pub(super) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<Parsed<T>> {
-    let may_have_skipped = Cell::new(false);
+    let notes = Notes::default();
     let mut parser = serde_json::Deserializer::from_slice(bytes);
-    let value = T::deserialize(Observed(&mut parser, &may_have_skipped))?;
+    let value = T::deserialize(Observed(&mut parser, &notes))?;
     parser.end()?;
-    Ok(Parsed { value, may_have_skipped: may_have_skipped.get() })
+    Ok(Parsed { value, may_have_skipped: notes.may_have_skipped.get() })
 }
 
-/// Wraps each participant of a deserialization, so that it passes the flag on to the nested values.
-struct Observed<'a, X>(X, &'a Cell<bool>);
+#[derive(Default)]
+struct Notes {
+    may_have_skipped: Cell<bool>,
+    /// The variants of the enum whose name is the next string.
+    variants: Cell<Option<Names>>,
+}
+
+impl Notes {
+    #[inline]
+    fn check_variant(&self, text: &str) {
+        if self.variants.take().is_some_and(|variants| !variants.contains(&text)) {
+            self.may_have_skipped.set(true);
+        }
+    }
+}
+
+/// Wraps each participant of a deserialization, so that it passes the notes to the nested values.
+struct Observed<'a, X>(X, &'a Notes);
 
 type Name = &'static str;
 type Names = &'static [&'static str];
@@ -50,13 +68,24 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Observed<'_, D> {
     type Error = D::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.set(true);
+        self.1.may_have_skipped.set(true);
         self.0.deserialize_any(visitor)
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.set(true);
+        self.1.may_have_skipped.set(true);
         self.0.deserialize_ignored_any(visitor)
+    }
+
+    #[inline]
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: Name,
+        variants: Names,
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
+        self.1.variants.set(Some(variants));
+        self.0.deserialize_enum(name, variants, Observed(visitor, self.1))
     }
 
     forward_with_visitor! {
@@ -68,7 +97,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Observed<'_, D> {
         deserialize_identifier() deserialize_tuple(len: usize)
         deserialize_unit_struct(name: Name) deserialize_newtype_struct(name: Name)
         deserialize_tuple_struct(name: Name, len: usize)
-        deserialize_struct(name: Name, fields: Names) deserialize_enum(name: Name, variants: Names)
+        deserialize_struct(name: Name, fields: Names)
     }
 }
 
@@ -99,11 +128,23 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Observed<'_, V> {
         self.0.expecting(f)
     }
 
-    // These are all that `serde_json` calls.
+    #[inline]
+    fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        self.1.check_variant(text);
+        self.0.visit_str(text)
+    }
+
+    #[inline]
+    fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<V::Value, E> {
+        self.1.check_variant(text);
+        self.0.visit_borrowed_str(text)
+    }
+
+    // These are all the others that `serde_json` calls.
     forward_scalars! {
         visit_i64(value: i64) visit_i128(value: i128) visit_u64(value: u64) visit_u128(value: u128)
         visit_f64(value: f64) visit_bool(value: bool) visit_none() visit_unit()
-        visit_str(value: &str) visit_borrowed_str(value: &'de str) visit_string(value: String)
+        visit_string(value: String)
         visit_bytes(value: &[u8]) visit_borrowed_bytes(value: &'de [u8])
     }
 
@@ -142,7 +183,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Observed<'_, A> {
     where
         S: DeserializeSeed<'de>,
     {
-        self.0.next_key_seed(seed)
+        self.0.next_key_seed(Observed(seed, self.1))
     }
 
     #[inline]
@@ -159,7 +200,7 @@ impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Observed<'a, A> {
     where
         S: DeserializeSeed<'de>,
     {
-        let (name, variant) = self.0.variant_seed(seed)?;
+        let (name, variant) = self.0.variant_seed(Observed(seed, self.1))?;
         Ok((name, Observed(variant, self.1)))
     }
 }

@@ -14,8 +14,8 @@ use crate::mvcc::{IntoBytes, KeyRange};
 
 /// Reads and writes values of the type `T` in a [`Transaction`].
 ///
-/// Created by [`Transaction::typed`] and [`Transaction::typed_with`]. A put after a typed read
-/// [keeps the fields](super::TypedStore#unknown-fields) that `T` does not know.
+/// Created by [`Transaction::typed`] and [`Transaction::typed_with`]. Once a typed read has found
+/// [unknown fields](super::TypedStore#unknown-fields) in a key, a put of that key keeps them.
 ///
 /// ```
 /// # futures_executor::block_on(async {

@@ -1,4 +1,4 @@
-//! Adds the unknown fields of a stored JSON value to the value that replaces it.
+//! Adds the unknown fields and variants of a stored JSON value to the value that replaces it.
 //!
 //! The merge compares three texts: the *stored* value, the *read* value, which is the type's own
 //! encoding of the stored one, and the *new* value. The first two reveal the unknown fields
@@ -28,14 +28,23 @@ const MAX_PATH_CHARS: usize = 200;
 /// Decodes a text with the type, and encodes the result.
 pub(super) type Recode = fn(&[u8]) -> serde_json::Result<String>;
 
+/// What the type does not write again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// A member of an object.
+    Member,
+    /// The name of a variant.
+    Variant,
+}
+
 /// Why a value cannot be merged.
 pub(super) enum Refusal {
-    Ambiguous { path: String, reason: &'static str },
+    Ambiguous { kind: Kind, path: String, reason: &'static str },
     NotText,
     TooComplex { path: String },
 }
 
-/// Returns whether `stored` has a field that `read` lacks. That field may be unknown.
+/// Returns whether `stored` has a field or a variant that `read` lacks. It may be unknown.
 pub(super) fn has_other_fields(stored: &[u8], read: &str) -> bool {
     str::from_utf8(stored).map_or(true, |stored| !candidates(stored.trim(), read).is_empty())
 }
@@ -90,36 +99,37 @@ impl<'a> Merger<'a> {
         if new == "null" {
             return Ok(new.to_owned());
         }
-        if let Step::Index(_) = first.path[depth] {
-            // Elements have no identity, so only an unchanged array keeps their fields.
-            return match (first.array, read) {
-                (Some(stored), Some(read))
-                    if self.is_unchanged(read, new, depth).map_err(too_complex)? =>
-                {
-                    Ok(stored.to_owned())
-                }
-                _ if new == "[]" => Ok(new.to_owned()),
-                _ => Err(Refusal::new(first, "its array has changed")),
-            };
+        match first.path.get(depth) {
+            // An unknown variant stays until the caller sets another one.
+            None => return Ok(if read == Some(new) { first.value } else { new }.to_owned()),
+            Some(Step::Index(_) | Step::Key(_)) => {
+                return self.merge_collection(first, depth, read, new);
+            }
+            Some(Step::Name(_)) => {}
         }
 
-        let other_variant = || Refusal::new(first, "the variant of its enum has changed");
-        let new_members = Parts::of(new, depth).into_members().ok_or_else(other_variant)?;
+        let other_variant = |field| Refusal::new(field, "the variant of its enum has changed");
+        let new_members = Parts::of(new, depth).into_members();
+        let new_members = new_members.ok_or_else(|| other_variant(first))?;
         let read_members = read.and_then(|read| Parts::of(read, depth).into_members());
         let read_members = read_members.unwrap_or_default();
-        if let Some(read) = read
+        // An unknown variant is kept only where the caller has left the fallback, so it is not
+        // ambiguous if this object has become another variant.
+        let ambiguous =
+            fields.iter().find(|field| field.kind == Kind::Member || field.path.len() > depth + 1);
+        if let (Some(field), Some(read)) = (ambiguous, read)
             && self
                 .changes_variant(fields, depth, read, &read_members, &new_members)
                 .map_err(too_complex)?
         {
-            return Err(other_variant());
+            return Err(other_variant(field));
         }
 
         let mut edits = Vec::new();
         let mut appended = Vec::new();
         for nested in fields.chunk_by(|one, other| one.path[depth] == other.path[depth]) {
             let Step::Name(name) = &nested[0].path[depth] else { unreachable!("it is an object") };
-            let is_unknown = nested[0].path.len() == depth + 1;
+            let is_unknown = nested[0].kind == Kind::Member && nested[0].path.len() == depth + 1;
             let value = match (read_members.get(&**name), new_members.get(&**name)) {
                 (_, None) if is_unknown => nested[0].value.to_owned(),
                 (None, None) => self.merge(nested, depth + 1, None, "{}")?,
@@ -146,6 +156,29 @@ impl<'a> Merger<'a> {
         appended.sort();
         let appended: Vec<_> = appended.into_iter().map(|(_, member)| member).collect();
         Ok(with_members(&replace(new, edits), &appended))
+    }
+
+    /// Merges an array, or a map with unknown variants as keys.
+    ///
+    /// Their entries have no identity, so only an unchanged collection keeps what is unknown.
+    fn merge_collection(
+        &mut self,
+        field: &Field<'_>,
+        depth: usize,
+        read: Option<&str>,
+        new: &str,
+    ) -> Result<String, Refusal> {
+        let too_complex = |TooComplex| Refusal::too_complex(field);
+        if let (Some(stored), Some(read)) = (field.collection, read)
+            && self.is_unchanged(read, new, depth).map_err(too_complex)?
+        {
+            return Ok(stored.to_owned());
+        }
+        match (&field.path[depth], new) {
+            (Step::Index(_), "[]") | (Step::Key(_), "{}") => Ok(new.to_owned()),
+            (Step::Key(_), _) => Err(Refusal::new(field, "its map has changed")),
+            _ => Err(Refusal::new(field, "its array has changed")),
+        }
     }
 
     /// Returns whether the type omits the member at `path` while it is an empty object.
@@ -253,7 +286,8 @@ impl<'a> Merger<'a> {
         }
 
         // Only an adjacent tag lets its enum buffer the content. The enum then notices an invalid
-        // tag before an invalid content, and a second content before both.
+        // tag before an invalid content, and a second content before both. With
+        // `#[serde(other)]`, an invalid tag selects a unit variant.
         for content in contents {
             let reordered = |copies| {
                 let mut members = vec![member(content, NONSENSE); copies];
@@ -263,7 +297,8 @@ impl<'a> Merger<'a> {
                 members.extend(others.map(|(name, value)| member(name, value)));
                 (object, with_members("{}", &members))
             };
-            if fails_with(reordered(1), "unknown variant")?
+            if (fails_with(reordered(1), "unknown variant")?
+                || fails_with(reordered(1), "expected unit variant")?)
                 && fails_with(reordered(2), "duplicate field")?
             {
                 return Ok(true);
@@ -285,7 +320,7 @@ fn members_at<'a>(json: &'a str, path: &[Step]) -> Option<Members<'a>> {
 
 impl Refusal {
     fn new(field: &Field<'_>, reason: &'static str) -> Self {
-        Self::Ambiguous { path: path_text(field), reason }
+        Self::Ambiguous { kind: field.kind, path: path_text(field), reason }
     }
 
     fn too_complex(field: &Field<'_>) -> Self {
@@ -297,8 +332,8 @@ fn path_text(field: &Field<'_>) -> String {
     let mut path = String::new();
     for step in &field.path {
         let written = match step {
-            Step::Name(name) if path.is_empty() => write!(path, "{name}"),
-            Step::Name(name) => write!(path, ".{name}"),
+            Step::Name(name) | Step::Key(name) if path.is_empty() => write!(path, "{name}"),
+            Step::Name(name) | Step::Key(name) => write!(path, ".{name}"),
             Step::Index(index) => write!(path, "[{index}]"),
         };
         written.expect("a string can grow");
@@ -309,8 +344,11 @@ fn path_text(field: &Field<'_>) -> String {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ambiguous { path, reason } => {
+            Self::Ambiguous { kind: Kind::Member, path, reason } => {
                 write!(f, "the type does not know the stored field {path:?}, and {reason}")
+            }
+            Self::Ambiguous { kind: Kind::Variant, path, reason } => {
+                write!(f, "the type does not know the stored variant at {path:?}, and {reason}")
             }
             Self::NotText => f.write_str("a stored field that the type does not know is not UTF-8"),
             Self::TooComplex { path } => {

@@ -20,6 +20,9 @@ const MAX_STRUCT_FIELDS: usize = 32;
 /// A value that only a type which accepts everything can decode.
 pub(super) const NONSENSE: &str = "[[[]],0.5,{}]";
 
+/// A string that is the name of no field and of no variant.
+pub(super) const NO_NAME: &str = "?0?0?";
+
 /// The probes of one merge have exceeded [`MAX_PROBE_BYTES`].
 pub(super) struct TooComplex;
 

@@ -130,7 +130,7 @@ pub(super) fn is_same(
     are_same
 }
 
-fn sorted<'a>(items: &[&'a str]) -> Vec<&'a str> {
+pub(super) fn sorted<'a>(items: &[&'a str]) -> Vec<&'a str> {
     let mut items = items.to_vec();
     items.sort_unstable();
     items

@@ -4,7 +4,8 @@
 //! - A file is rejected with an error message, or becomes a `Config` (feature `serde`).
 //! - `validate` rejects a `Config` that violates a rule, with an error message. A valid `Config`
 //!   results in settings within the limits that the core relies on. A node can open with that
-//!   `Config` on an empty disk, and can then reopen (`CFG-39`).
+//!   `Config` on an empty disk, and can then reopen, unless its name or its token is mistyped
+//!   (`CFG-39`).
 //! - Opening bootstraps a cluster only for a single voter with `bootstrap_if_all_empty` and no
 //!   other seed (`BST-21`). Every other node leaves the disk empty.
 
@@ -163,11 +164,20 @@ fn check_opens(config: &Config) {
     let settings = Settings::new(config);
     // The files of a simulated disk cannot be mapped.
     let config = config.clone().map_history_files(false).vfs(Arc::new(disk.clone()));
-    let [first, second] = [1, 2].map(|seed| {
+    let open = |seed| {
         open_with_limits(&config, Instant::default(), MachineLimits::default(), SecretSeed(seed))
-            .unwrap()
-            .address
-    });
+            .map(|opened| opened.address)
+    };
+    let first = match open(1) {
+        Ok(address) => address,
+        // Only a member without data checks these two, so `validate` cannot.
+        Err(error) => {
+            let text = error.to_string();
+            assert!(text.starts_with("name is") || text.starts_with("cluster_token is"), "{text}");
+            return assert_eq!((error.kind(), disk.used()), (ErrorKind::Config, 0));
+        }
+    };
+    let second = open(2).unwrap();
     let own = settings.address.as_ref().unwrap_or(&settings.name);
     let is_alone = settings.voters == 1 && settings.seeds.iter().all(|seed| seed == own);
     if settings.bootstrap_if_all_empty && settings.may_vote && is_alone {

@@ -153,7 +153,7 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("SEEDS=a:1 b:1", "HOST:PORT,.."),
         ("SEEDS=a:1|b:1", "HOST:PORT,.."),
         ("SEEDS=[::1]:1|[::2]:1", "HOST:PORT,.."),
-        ("ADDRESS=$(POD_IP):7000", "HOST:PORT"),
+        ("ADDRESS=$(POD_IP):7000", "a variable that was not expanded"),
         ("VOTERS=three", "use a whole number"),
         ("VOTER_PRIORITY=256", "use a whole number from 0 to 255"),
         ("MAY_VOTE=never", "use true or false"),

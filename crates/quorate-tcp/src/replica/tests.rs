@@ -157,7 +157,7 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("VOTERS=three", "use a whole number"),
         ("VOTER_PRIORITY=256", "use a whole number from 0 to 255"),
         ("MAY_VOTE=never", "use true or false"),
-        ("ELECTION_TIMEOUT=500", "\"100ms\""),
+        ("ELECTION_TIMEOUT=500", "\"2500ms\""),
         ("QUOTA_BYTES=1 gig", "\"1GiB\""),
         ("RETAIN_TIME=30M", "months and years"),
         ("CREDENTIALS=members.pem\r", r"'\r'"),

@@ -31,6 +31,8 @@ struct Link {
     /// Whether envelopes wait until a test delivers them.
     held: bool,
     periodic_loss: Option<PeriodicLoss>,
+    /// How many envelopes in a million this link loses, besides the loss of the whole network.
+    loss: u32,
 }
 
 /// The loss of the first `lost` envelopes in each `period` of envelopes.
@@ -186,7 +188,9 @@ impl Network {
         let link = self.links.get(from * self.members + to).copied().unwrap_or_default();
         let periodic_loss = self.link(from, to).and_then(|link| link.periodic_loss.as_mut());
         let is_due = periodic_loss.is_some_and(PeriodicLoss::count_envelope);
-        if link.cuts > 0 || is_due || self.rng.chance(self.loss) {
+        // A link without loss draws no number, so that recorded seeds keep their runs.
+        let is_lost = link.loss > 0 && self.rng.chance(link.loss);
+        if link.cuts > 0 || is_due || is_lost || self.rng.chance(self.loss) {
             return Delivery::Lost;
         }
         if link.held {
@@ -309,6 +313,13 @@ impl Network {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn lose(&mut self, from: usize, to: usize, per_million: u32) {
+        if let Some(link) = self.link(from, to) {
+            link.loss = per_million;
+        }
+    }
+
     pub(super) fn lose_periodically(&mut self, from: usize, to: usize, loss: Option<PeriodicLoss>) {
         if let Some(link) = self.link(from, to) {
             link.periodic_loss = loss;
@@ -323,7 +334,7 @@ impl Network {
         }
     }
 
-    /// Removes all cuts, periodic losses, additional delays and limits. Held links stay held.
+    /// Removes all cuts, losses, additional delays and limits of links. Held links stay held.
     pub(super) fn heal(&mut self) {
         self.heal_count += 1;
         self.bandwidths.clear();
@@ -387,6 +398,19 @@ mod tests {
         network.cut(2, 1);
         network.heal();
         assert_ne!(network.draw_delivery(2, 1), Delivery::Lost);
+    }
+
+    #[test]
+    fn the_loss_of_a_link_is_one_way_and_heals() {
+        let mut network = Network::new(2, &Faults::none(), SimRng::new(Seed::new(1)));
+        let count_lost = |network: &mut Network, from, to| {
+            (0..1_000).filter(|_| network.draw_delivery(from, to) == Delivery::Lost).count()
+        };
+        network.lose(0, 1, 300_000);
+        assert!((240..360).contains(&count_lost(&mut network, 0, 1)));
+        assert_eq!(count_lost(&mut network, 1, 0), 0);
+        network.heal();
+        assert_eq!(count_lost(&mut network, 0, 1), 0);
     }
 
     #[test]

@@ -34,6 +34,7 @@ mod retries;
 mod roles;
 mod schedules;
 mod shards;
+mod sickness;
 mod slow_locks;
 mod stops;
 mod transfers;

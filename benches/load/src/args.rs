@@ -27,6 +27,7 @@ Workloads:
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
   noisy (with --features tcp)
+  sick-leader (with --features tcp --members 3 --network processes --via followers)
   with --via clients: put get-lin mutex jobs idle-clients idle-sessions failover soak
     hot-counter to hot-counter-locked, and lock-cycle to one-lock-release-write";
 
@@ -56,6 +57,9 @@ pub(crate) struct LoadOptions {
     /// The minimum duration of a sync of the log
     #[arg(long = "sync-ms", value_name = "MS", default_value = "0", value_parser = millis)]
     pub(crate) sync_time: Duration,
+    /// The duration of the Raft leader's syncs in the workload `sick-leader`
+    #[arg(long = "sick-sync-ms", value_name = "MS", default_value = "1200", value_parser = millis)]
+    pub(crate) sick_sync_time: Duration,
     /// The time for which a call of the hot counter waits between its read and its write
     #[arg(long = "work-ms", value_name = "MS", default_value = "0", value_parser = millis)]
     pub(crate) work: Duration,
@@ -313,7 +317,17 @@ impl LoadOptions {
         let needs_followers = |name: &String| {
             matches!(name.as_str(), "failover" | "member-changes" | "resize" | "load")
         };
-        if self.networks.contains(&NetworkKind::Processes)
+        if self.workloads.iter().any(|name| name == "sick-leader") {
+            let is_arranged = cfg!(feature = "tcp")
+                && self.workloads.len() == 1
+                && (self.members, self.standbys) == (3, 0)
+                && self.networks == [NetworkKind::Processes]
+                && self.via == MemberChoice::Followers;
+            if !is_arranged {
+                return Err("sick-leader runs alone, and requires --features tcp, --members 3, \
+                            --network processes and --via followers");
+            }
+        } else if self.networks.contains(&NetworkKind::Processes)
             && (self.via != MemberChoice::Leader || self.workloads.iter().any(needs_followers))
         {
             return Err("--network processes supports only workloads that use the leader");

@@ -73,11 +73,7 @@ impl LoadCluster {
     /// Deletes old data, opens the members and waits until all of them are ready.
     #[cfg_attr(not(feature = "tcp"), expect(unused_variables, reason = "only sockets use it"))]
     pub(crate) fn open(options: &LoadOptions, callers: &Callers) -> BoxResult<Self> {
-        let dir = cluster_dir(options);
-        match fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
-            _ => fs::create_dir_all(&dir)?,
-        }
+        let dir = empty_cluster_dir(options)?;
         let local = LocalNetwork::new();
         let mut cluster = Self {
             network: Box::new(local.clone()),
@@ -143,12 +139,15 @@ impl LoadCluster {
         names: &[String],
         callers: &Callers,
     ) -> BoxResult<Vec<(String, String)>> {
+        use crate::processes::{self, own_command};
+
         let network = crate::tcp::SocketNetwork::new(&self.options, callers.shared_runtime());
         let initial_members: Vec<_> =
             names.iter().cloned().zip(network.addresses(names)?).collect();
         if self.options.network == NetworkKind::Processes {
             let start = |name: &String| {
-                MemberProcess::start(&self.options, name, &initial_members, network.tls_dir())
+                let command = own_command(&self.options, processes::WORKLOAD)?;
+                MemberProcess::start(command, name, &initial_members, network.tls_dir())
             };
             self.processes = names.iter().skip(1).map(start).collect::<BoxResult<_>>()?;
         }
@@ -163,8 +162,7 @@ impl LoadCluster {
         if self.options.map_history_files {
             return config;
         }
-        let sync_time = self.options.sync_time;
-        config.vfs(Arc::new(RecordingDisk { log: self.log.clone(), sync_time }))
+        config.vfs(Arc::new(RecordingDisk::new(self.log.clone(), self.options.sync_time)))
     }
 
     fn open_member(&self, member: &LoadMember) -> BoxResult<Node> {
@@ -404,6 +402,16 @@ pub(crate) fn cluster_dir(options: &LoadOptions) -> PathBuf {
     options.dir.join("quorate-load")
 }
 
+/// Deletes the data of an earlier cluster, and returns the directory for the members.
+pub(crate) fn empty_cluster_dir(options: &LoadOptions) -> BoxResult<PathBuf> {
+    let dir = cluster_dir(options);
+    match fs::remove_dir_all(&dir) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
+        _ => fs::create_dir_all(&dir)?,
+    }
+    Ok(dir)
+}
+
 /// Returns the settings of a member, without its address and its seeds.
 pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
     let config = Config::new(name, cluster_dir(options).join(name))
@@ -415,8 +423,7 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
     if options.sync_time.is_zero() {
         return config;
     }
-    let log = LogCallRecorder::default();
-    config.vfs(Arc::new(RecordingDisk { log, sync_time: options.sync_time }))
+    config.vfs(Arc::new(RecordingDisk::new(LogCallRecorder::default(), options.sync_time)))
 }
 
 /// Configures a member to bootstrap a cluster of `initial_members`, which are pairs of name and

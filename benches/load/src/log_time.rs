@@ -44,8 +44,14 @@ impl LogCallRecorder {
 #[derive(Clone)]
 pub(crate) struct RecordingDisk {
     pub(crate) log: LogCallRecorder,
-    /// The minimum duration of a sync of such a file.
-    pub(crate) sync_time: Duration,
+    /// The minimum duration of a sync of such a file. It can change while the member runs.
+    pub(crate) sync_time: Arc<Mutex<Duration>>,
+}
+
+impl RecordingDisk {
+    pub(crate) fn new(log: LogCallRecorder, sync_time: Duration) -> Self {
+        Self { log, sync_time: Arc::new(Mutex::new(sync_time)) }
+    }
 }
 
 fn is_log(path: &Path) -> bool {
@@ -111,7 +117,7 @@ impl VfsFile for RecordingFile {
 
     fn sync(&self) -> io::Result<()> {
         self.disk.log.record(true, || {
-            let due = Instant::now() + self.disk.sync_time;
+            let due = Instant::now() + *self.disk.sync_time.lock();
             self.file.sync()?;
             sleep_until(due);
             Ok(())

@@ -56,6 +56,7 @@
 //! many callers, schedules or jobs wait, and `locks/cycles.rs` the cycles of locks. `counter.rs`
 //! describes the hot counter, and `views.rs` the workloads of groups, late watchers and caches.
 //! `single_calls.rs` describes `acquire`, `release`, `next-invoice` and `lock-pass`.
+//! `sick_leader.rs` describes `sick-leader`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -91,6 +92,8 @@ mod pacer;
 mod processes;
 mod report;
 mod rest;
+#[cfg(feature = "tcp")]
+mod sick_leader;
 mod single_calls;
 mod soak;
 mod steals;
@@ -143,6 +146,10 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
             "disk" => disk::measure(options)?,
             #[cfg(feature = "tcp")]
             processes::WORKLOAD => processes::run(options)?,
+            #[cfg(feature = "tcp")]
+            sick_leader::WORKLOAD => sick_leader::measure(options)?,
+            #[cfg(feature = "tcp")]
+            sick_leader::MEMBER_WORKLOAD => sick_leader::run_member(options)?,
             #[cfg(feature = "tcp")]
             clients::MEMBER_WORKLOAD => clients::run_member(options)?,
             #[cfg(feature = "tcp")]

@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use quorate::NodeId;
 
@@ -18,40 +18,53 @@ pub(crate) const WORKLOAD: &str = "member-process";
 type MemberInput = (String, Vec<(String, String)>, Option<PathBuf>);
 
 /// The process of a member. Dropping it kills the process.
-pub(crate) struct MemberProcess(Child);
+pub(crate) struct MemberProcess {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
 
 impl MemberProcess {
     /// Starts the process of an initial member, and waits until its node is open.
+    ///
+    /// The workload of `command` must begin with `open_member`.
     pub(crate) fn start(
-        options: &LoadOptions,
+        mut command: Command,
         name: &str,
         initial_members: &[(String, String)],
         tls_dir: Option<&Path>,
     ) -> BoxResult<Self> {
-        let mut command = own_command(options, WORKLOAD)?;
-        let mut process = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-        let input = serde_json::to_string(&(name, initial_members, tls_dir))?;
-        writeln!(process.0.stdin.as_mut().ok_or("no input")?, "{input}")?;
-        let output = BufReader::new(process.0.stdout.take().ok_or("no output")?);
-        output.lines().next().ok_or_else(|| format!("member {name} does not start"))??;
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let output = BufReader::new(child.stdout.take().ok_or("no output")?);
+        let mut process = Self { child, output };
+        process.send(&serde_json::to_string(&(name, initial_members, tls_dir))?)?;
+        process.receive().map_err(|error| format!("member {name} does not start: {error}"))?;
         Ok(process)
     }
 
     /// Asks this member, if it is the leader, to transfer the leadership to `to`. Does not wait.
     pub(crate) fn request_transfer(&self, to: NodeId) -> BoxResult<()> {
-        Ok(writeln!(self.0.stdin.as_ref().ok_or("no input")?, "{to}")?)
+        self.send(&to.to_string())
+    }
+
+    pub(crate) fn send(&self, line: &str) -> BoxResult<()> {
+        Ok(writeln!(self.child.stdin.as_ref().ok_or("no input")?, "{line}")?)
+    }
+
+    /// Waits for the next line that the process prints.
+    pub(crate) fn receive(&mut self) -> BoxResult<String> {
+        Ok((&mut self.output).lines().next().ok_or("the process has ended")??)
     }
 
     pub(crate) fn id(&self) -> u32 {
-        self.0.id()
+        self.child.id()
     }
 }
 
 impl Drop for MemberProcess {
     fn drop(&mut self) {
         // Both calls fail only if the process has ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
@@ -94,21 +107,30 @@ pub(crate) fn own_command(options: &LoadOptions, workload: &str) -> BoxResult<Co
 /// Each further line asks for a leadership transfer, and contains the id of the new leader.
 #[cfg(feature = "tcp")]
 pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
-    let mut lines = std::io::stdin().lines();
+    let node = open_member(options, |config| config)?;
+    for line in std::io::stdin().lines() {
+        // The transfer fails on a follower. Ignore the error: the parent process repeats the
+        // request until its own member is the leader.
+        let _ = node.transfer_leader(line?.parse::<NodeId>()?).wait();
+    }
+    Ok(())
+}
+
+/// Opens the member that the first line of the input describes, and tells the parent process.
+#[cfg(feature = "tcp")]
+pub(crate) fn open_member(
+    options: &LoadOptions,
+    change: impl FnOnce(quorate::Config) -> quorate::Config,
+) -> BoxResult<quorate::Node> {
     let (name, initial_members, tls_dir): MemberInput =
-        serde_json::from_str(&lines.next().ok_or("no input")??)?;
+        serde_json::from_str(&std::io::stdin().lines().next().ok_or("no input")??)?;
     let own = initial_members.iter().find(|(member, _)| *member == name);
     let (_, address) = own.ok_or("the member is not an initial member")?;
     let config = crate::cluster::member_config(options, &name).address(address);
     let config = crate::cluster::with_initial_members(config, &initial_members);
     let tls = tls_dir.map(|dir| crate::tcp::member_tls(&dir, &name)).transpose()?;
     let transport = crate::tcp::bind(address, tls, options.round_trip)?;
-    let node = quorate::Node::open(config, transport).wait()?;
+    let node = quorate::Node::open(change(config), transport).wait()?;
     println!("open");
-    for line in lines {
-        // The transfer fails on a follower. Ignore the error: the parent process repeats the
-        // request until its own member is the leader.
-        let _ = node.transfer_leader(line?.parse::<NodeId>()?).wait();
-    }
-    Ok(())
+    Ok(node)
 }

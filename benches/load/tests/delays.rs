@@ -66,6 +66,7 @@ fn options_that_would_have_no_effect_are_refused() {
     for (arguments, message) in [
         ("put --rtt-ms 2", "--rtt-ms requires"),
         ("put --callers shared", "--callers shared requires"),
+        ("sick-leader --network processes", "sick-leader runs alone, and requires"),
         ("put --via standby", "selects no member"),
     ] {
         let stderr = String::from_utf8(run(arguments).stderr).unwrap();

@@ -96,7 +96,8 @@ guides! {
     jobs "guides/" "jobs" "exactly-once" "order";
     kubernetes "guides/" "kubernetes" "roll-back";
     leaders_and_roles "guides/" "leaders-and-roles" "campaign-and-observe" "keeping-a-role";
-    life_of_a_member "reference/" "life-of-a-member" "healing" "priorities" "voters-and-standbys";
+    life_of_a_member "reference/" "life-of-a-member" "healing" "priorities" "sick-members"
+        "voters-and-standbys";
     limits "reference/" "limits" "administration" "clients" "sizing"
         "memory-for-other-members-and-clients";
     locks "guides/" "locks" "guarantees-and-their-limits" "sessions" "takeover-after-a-crash"

@@ -93,7 +93,7 @@ groups:
         expr: quorate_alarm{kind="disk_stalled"} == 1
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: A write to the log is overdue}
+        annotations: {summary: The syncs of the log are too slow}
       - alert: QuorateQuota
         expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="quota"}) == 1
         for: 5m

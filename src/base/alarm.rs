@@ -99,7 +99,8 @@ alarm_kinds! {
     CertificateExpired = "certificate_expired",
     /// The disk of the member [has no room](crate::DiskStatus::is_full) for more data.
     DiskFull = "disk_full",
-    /// A write to the log of the member is overdue.
+    /// A sync of the log takes more than half an election timeout, on this member or on so many
+    /// voters that each quorum needs one of them.
     DiskStalled = "disk_stalled",
 
     // One more fault can stop the cluster.

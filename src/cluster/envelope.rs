@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::consensus::{Message, QuorumMessage};
 use super::io::SnapshotFile;
-use super::members::{FitnessReport, Hello, LinkReport, ProgressReport};
+use super::members::{Echo, Hello, LinkReport, ProgressReport, StabilityReport};
 use super::replication::crashes::CrashReport;
 use super::replication::peers::MAX_LARGE_MESSAGE_BYTES;
 use super::replication::state_checks::HashReport;
@@ -48,8 +48,9 @@ const KIND_PROGRESS: u8 = 11;
 const KIND_RECORDS: u8 = 14;
 const KIND_LINKS: u8 = 16;
 const KIND_QUORUM: u8 = 17;
-const KIND_FITNESS: u8 = 18;
+const KIND_STABILITY: u8 = 18;
 const KIND_EXPLICIT_TRANSFER: u8 = 19;
+const KIND_ECHO: u8 = 21;
 
 /// The maximum number of records that one request asks for.
 pub const MAX_FETCHED_RECORDS: usize = 8192;
@@ -132,10 +133,12 @@ pub enum EnvelopeBody {
     /// A follower's report on its links.
     Links(LinkReport),
     /// A member with a higher priority tells the leader that it could vote or lead.
-    Fitness(FitnessReport),
+    Stability(StabilityReport),
     /// Tells the leader that a job is overdue at this time of the sender's wall clock, in
     /// milliseconds since the Unix epoch. From format 2 on.
     WallTime { time: u64 },
+    /// Measures the link between two members that can vote. From format 2 on.
+    Echo(Box<Echo>),
 }
 
 /// The records with which a member answers a request of another member.
@@ -234,10 +237,10 @@ impl Envelope {
 
     /// Returns whether the envelope shows that its sender works.
     ///
-    /// A member sends reports on links, and takes part in read rounds, even while its disk hangs or
-    /// the leader does not hear it.
+    /// A member sends echoes and reports on links, and takes part in read rounds, even while its
+    /// disk hangs or the leader does not hear it.
     pub fn is_sign_of_life(&self) -> bool {
-        !matches!(self.kind, KIND_LINKS | KIND_QUORUM)
+        !matches!(self.kind, KIND_LINKS | KIND_QUORUM | KIND_ECHO)
     }
 
     /// Replaces the body.
@@ -299,9 +302,10 @@ bodies! {
     15 Crash { 0: report }
     KIND_LINKS Links { 0: report }
     KIND_QUORUM Quorum { 0: message }
-    KIND_FITNESS Fitness { 0: report }
+    KIND_STABILITY Stability { 0: report }
     KIND_EXPLICIT_TRANSFER ExplicitTransfer { 0: message }
     20 WallTime { time: time }
+    KIND_ECHO Echo { 0: echo }
 }
 
 impl EnvelopeBody {
@@ -331,6 +335,9 @@ impl EnvelopeBody {
             Self::Progress(report) if !report.is_valid() => Err(Malformed { what: "report" }),
             Self::ExplicitTransfer(message) if !message.is_leadership_transfer() => {
                 Err(Malformed { what: "request to campaign" })
+            }
+            Self::Echo(echo) if echo.report.on_trial.len() > MAX_LISTED_MEMBERS => {
+                Err(Malformed { what: "echo" })
             }
             Self::FetchRecords { positions, .. }
                 if positions.len() > MAX_FETCHED_RECORDS as u64 =>
@@ -454,10 +461,10 @@ pub fn decode_if_entries(sealed: &Bytes) -> Option<EnvelopeBody> {
     if is_append || kind == KIND_PIECE { decode() } else { None }
 }
 
-/// Returns whether an encoded envelope is a hello, or a report on progress or on links.
+/// Returns whether an encoded envelope is a hello, an echo, or a report on progress or on links.
 #[cfg(any(test, feature = "internals"))]
 pub fn is_about_members(sealed: &[u8]) -> bool {
-    matches!(sealed.get(1), Some(&(KIND_HELLO | KIND_PROGRESS | KIND_LINKS)))
+    matches!(sealed.get(1), Some(&(KIND_HELLO | KIND_PROGRESS | KIND_LINKS | KIND_ECHO)))
 }
 
 fn invalid_envelope(reason: impl Display) -> Error {
@@ -480,6 +487,7 @@ impl EnvelopeBody {
         match self {
             Self::Raft(message) | Self::ExplicitTransfer(message) => message.lane(),
             Self::Quorum(message) => message.lane(),
+            Self::Echo(echo) if echo.padding.is_empty() => Lane::Urgent,
             Self::ReadIndex { .. }
             | Self::ReadIndexResponse { .. }
             | Self::DiskFull { .. }
@@ -487,7 +495,7 @@ impl EnvelopeBody {
             | Self::Crash(_)
             | Self::Hello(_)
             | Self::Links(_)
-            | Self::Fitness(_)
+            | Self::Stability(_)
             | Self::WallTime { .. }
             | Self::Progress(_) => Lane::Urgent,
             Self::Forward(_)
@@ -496,6 +504,7 @@ impl EnvelopeBody {
             | Self::ChunkAck { .. }
             | Self::FetchRecords { .. }
             | Self::Records { .. }
+            | Self::Echo(_)
             | Self::Piece(_) => Lane::Bulk,
         }
     }

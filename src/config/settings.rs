@@ -177,6 +177,10 @@ define_config! {
     /// [change it](crate::guides::operations#change-the-timeouts). Default: 1 s. Minimum: 5
     /// heartbeat intervals. Maximum: 50 s.
     ///
+    /// The timeout also decides when a member counts as
+    /// [sick](crate::guides::life_of_a_member#sick-members). So choose at least ten times the
+    /// longest round trip between the members.
+    ///
     /// The minimum TTL of a [session](crate::Store::session) is 3 election timeouts plus 10
     /// heartbeat intervals, which is 4 s by default. A session therefore survives the election of a
     /// new Raft leader. However, if a process crashes, its locks and leaderships stay held for up

@@ -37,7 +37,7 @@ const MIN_ZONES: usize = 3;
 pub(super) struct AlarmInput {
     members: MemberList,
     lagging_voters: Vec<NodeId>,
-    is_connected: bool,
+    slow_disks: Option<String>,
     is_directory_lost: bool,
     has_unmerged_files: bool,
     disputed_by: Option<String>,
@@ -78,7 +78,7 @@ impl AlarmInput {
         Self {
             members: core.member_list(),
             lagging_voters: core.lagging_voters(),
-            is_connected: core.is_connected(),
+            slow_disks: core.slow_disks(),
             is_directory_lost: core.is_directory_lost(),
             has_unmerged_files: node.unmerged.is_set(),
             disputed_by: core.disputed_by().map(str::to_owned),
@@ -180,12 +180,12 @@ impl AlarmInput {
                 "the disk of this member has no room, so writes that add data fail",
                 "free space on the disk or enlarge it, or delete keys",
             );
-        } else if status.is_ready && !self.is_connected {
-            // A ready member has a leader, so only its disk can disconnect it.
+        } else if let Some(problem) = &self.slow_disks {
             raise(
                 AlarmKind::DiskStalled,
-                "a write to the log of this member is overdue",
-                "check the disk of this member, and what else writes to it",
+                problem,
+                "check these disks, and what else writes to them; if they cannot be faster, raise \
+                 election_timeout",
             );
         }
         if store.is_at_quota || store.live_bytes >= store.quota_bytes / 4 * 3 {

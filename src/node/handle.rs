@@ -240,7 +240,9 @@ impl Node {
     ///
     /// Only the Raft leader can do this. If the other member is already the leader, the call
     /// succeeds without an election. In both cases, the member leads until the next election, even
-    /// if another one has a higher [priority](Config::voter_priority).
+    /// if another one has a higher [priority](Config::voter_priority). It still hands over if its
+    /// disk or its links are [clearly worse](crate::guides::life_of_a_member#sick-members) than
+    /// those of another voter.
     ///
     /// # Errors
     ///

@@ -111,8 +111,8 @@ pub enum Command {
     /// Changes nothing: the members compare their states at this entry. Only the leader proposes
     /// it, directly to its own log.
     CheckState,
-    /// Changes nothing: its size tests the links of the leader (`members/links.rs`). Only the
-    /// leader proposes it, directly to its own log.
+    /// Changes nothing: its size tests the links of the leader (`members/links.rs`), and its sync
+    /// the disks (`members/fitness.rs`). Only the leader proposes it, directly to its own log.
     Padding {
         bytes: Bytes,
     },

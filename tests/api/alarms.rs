@@ -316,6 +316,11 @@ fn a_stalled_a_full_and_a_failed_disk_are_alarms() -> Result<()> {
     };
     faults.block_syncs();
     write_until(AlarmKind::DiskStalled);
+    // MEM-65
+    let error = cluster.store_at(2).put("k", "v").timeout(ELECTION_TIMEOUT).wait().unwrap_err();
+    let named = &problems(&cluster, 2, AlarmKind::DiskStalled)[0];
+    assert!(named.contains(&format!("{:?}", cluster.at(2).status().name)), "{named}");
+    assert!(error.to_string().contains("the disks of the members"), "{error}");
     write_until(AlarmKind::VoterLagging);
     faults.unblock_syncs();
     wait_for_no_alarm(&cluster, 2, AlarmKind::DiskStalled);

@@ -88,7 +88,7 @@ pub(super) fn command(command: &Command) -> String {
             format!("record link {link} of {}", lease_process(process))
         }
         Command::RaiseFormat { format } => format!("raise the format to {format}"),
-        Command::Padding { .. } => "test the links of the Raft leader".to_owned(),
+        Command::Padding { .. } => "test the links and disks of the members".to_owned(),
         Command::WallTime { time } => format!("start the jobs that are due at Unix time {time} ms"),
         Command::CheckState => "compare the states of the members".to_owned(),
     }

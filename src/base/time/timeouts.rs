@@ -15,6 +15,10 @@ pub const TICK_BURST: Factor = ratio(1, 4);
 pub const LATEST_CAMPAIGN: Factor = ONE.times(2);
 /// A leader that has given way does not campaign for this time.
 pub const GIVE_WAY: Factor = ONE.times(3);
+/// After each term that has committed nothing, the next election gets this much more time.
+pub const ELECTION_EXTENSION: Factor = ONE.times(3);
+/// The most additional time that an election gets. It covers a vote on a very slow disk.
+pub const MAX_ELECTION_EXTENSION: Factor = ONE.times(6);
 /// A caller waits this long for a transfer of the leadership.
 pub const LEADER_TRANSFER: Factor = ONE.times(2);
 /// A member warns after this time without a leader.
@@ -45,6 +49,18 @@ pub const LINK_CUT: Factor = ONE.times(4);
 /// After this time without progress, the leader concludes that only small messages reach a member.
 /// It covers [`SLOW_DISK`], five election timeouts for an envelope, and one for the next report.
 pub const NO_PROGRESS: Factor = ONE.times(7);
+/// A link counts as cut after this time without an echo.
+pub const ECHO_SILENCE: Factor = ratio(3, 2);
+/// A lost echo counts as a round trip of this length. So does a slower echo.
+pub const LOST_ECHO: Factor = ONE.times(3);
+/// A member is as good as the leader if its writes take at most this much longer.
+pub const FITNESS_TOLERANCE: Factor = ratio(1, 10);
+/// A difference in fitness moves a role after it has lasted for this time.
+pub const FITNESS_DIFFERENCE: Factor = ratio(5, 2);
+/// The last part of the probation of a preferred member, which tests its disk and its links.
+pub const TRIAL: Factor = ONE.times(3);
+/// An idle leader appends an entry at this interval while a disk is slow.
+pub const DISK_RETEST: Factor = ONE.times(5);
 /// A member still counts as confirmed for this time after its last contact with a leader.
 pub const CONFIRMED: Factor = ONE.times(3);
 /// The leader waits this long before it refuses a change of the members.
@@ -225,7 +241,7 @@ const _: () = {
     // The voters spread their campaigns over the whole second election timeout.
     assert!(LATEST_CAMPAIGN.count() == 2);
     // Every other voter campaigns before the leader that has given way.
-    assert!(LATEST_CAMPAIGN.is_below(GIVE_WAY));
+    assert!(LATEST_CAMPAIGN.is_below(GIVE_WAY) && GIVE_WAY.is_below(MAX_ELECTION_EXTENSION));
     // An ordinary election causes no warning, no doubt about a member, and no second cluster.
     assert!(LATEST_CAMPAIGN.is_below(LEADER_MISSING) && LATEST_CAMPAIGN.is_below(OBSTACLE_LOG));
     assert!(LATEST_CAMPAIGN.is_below(CONFIRMED) && LATEST_CAMPAIGN.is_below(RIVAL_ELECTION));
@@ -237,6 +253,8 @@ const _: () = {
     assert!(LEARNER_SUSPECT.is_below(LEARNER_ABSENT));
     // A vote moves to a reliable standby first, and only later to one that has recently failed.
     assert!(VOTE_LOSS.is_below(BRIEF_ABSENCE));
+    // A link that loses large echoes is noticed within the trial, and reported.
+    assert!(ECHO_SILENCE.plus(PROGRESS_REPORT.times(4)).is_below(TRIAL));
     // A link is never both heard and cut.
     assert!(LINK_HEARD.is_below(LINK_CUT));
     // A member reports its slow disk before the leader blames the link.

@@ -12,6 +12,52 @@
 //! The first candidate therefore wins before the next one campaigns, unless messages take longer
 //! than the time between two timeouts. The order changes with every term and every further attempt,
 //! so a member that is unable to win does not delay every election.
+//!
+//! An election needs two syncs, one after the other, which slow disks cannot finish in that time.
+//! A new term begins only after a quorum has granted pre-votes. So a member gives the election of a
+//! term more time if its own vote was slow, or if the terms before it have committed nothing. That
+//! delays neither the first campaign after the loss of a leader, nor the pre-votes of a minority.
+
+use crate::base::time::timeouts;
+
+/// The time for which a member without a leader starts no election.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CampaignPause {
+    /// The remaining ticks.
+    pub(super) ticks: usize,
+    term: u64,
+    /// The number of consecutive terms without a commit that this member has seen, up to `term`.
+    futile_terms: usize,
+}
+
+impl CampaignPause {
+    pub(super) fn new(term: u64) -> Self {
+        Self { ticks: 0, term, futile_terms: 0 }
+    }
+
+    pub(super) fn on_committed(&mut self, term: u64) {
+        self.term = term;
+        self.futile_terms = 0;
+    }
+
+    pub(super) fn tick(
+        &mut self,
+        term: u64,
+        has_leader: bool,
+        is_vote_durable: bool,
+        election_ticks: usize,
+    ) {
+        // The other voters probably need as long for their votes as this member.
+        self.ticks = if is_vote_durable { self.ticks.saturating_sub(1) } else { self.ticks + 1 };
+        if std::mem::replace(&mut self.term, term) != term {
+            let extension = timeouts::ELECTION_EXTENSION.of_ticks(election_ticks);
+            self.ticks = self.ticks.max(extension.saturating_mul(self.futile_terms));
+            self.futile_terms += 1;
+        }
+        let limit = timeouts::MAX_ELECTION_EXTENSION.of_ticks(election_ticks);
+        self.ticks = if has_leader { 0 } else { self.ticks.min(limit) };
+    }
+}
 
 /// Counts this member's campaigns in the current term. The count restarts when a leader is known.
 #[derive(Clone, Copy, Debug, Default)]

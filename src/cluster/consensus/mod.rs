@@ -89,7 +89,7 @@ use self::append_windows::AppendWindows;
 use self::check::{MessageChecker, is_response};
 pub use self::check::{StepError, is_valid_offer};
 use self::commit_notices::{CommitNotices, skip_committed_entries};
-use self::election_timeout::{CampaignCounter, election_timeout};
+use self::election_timeout::{CampaignCounter, CampaignPause, election_timeout};
 pub use self::log::EntryBlocks;
 use self::log::LogView;
 pub use self::quorum_message::QuorumMessage;
@@ -235,8 +235,7 @@ pub struct Consensus {
     delivered: u64,
     /// Whether a log sync takes longer than allowed.
     is_disk_overdue: bool,
-    /// The remaining ticks for which this member leaves an election to the other voters.
-    give_way_ticks: usize,
+    pause: CampaignPause,
     /// The remaining ticks for which each member counts as reachable after its last response.
     ///
     /// The `raft` crate has a flag for this, but clears it at each election and quorum check.
@@ -276,7 +275,7 @@ impl Consensus {
             hard_state,
             delivered: base_index,
             is_disk_overdue: false,
-            give_way_ticks: 0,
+            pause: CampaignPause::new(hard_state.term.get()),
             reachable_ticks: VecMap::new(),
             reported_role: RoleInfo {
                 role: ConsensusRole::Follower,
@@ -299,7 +298,10 @@ impl Consensus {
         let term = raft.term;
         let leads = raft.state == StateRole::Leader;
         let has_leader = raft.leader_id != raft::INVALID_ID;
-        self.give_way_ticks = if has_leader { 0 } else { self.give_way_ticks.saturating_sub(1) };
+        if raft.commit_to_current_term() {
+            self.pause.on_committed(term);
+        }
+        self.pause.tick(term, has_leader, self.is_vote_durable(), self.election_ticks);
         if !leads && !self.may_campaign() {
             return;
         }
@@ -474,7 +476,7 @@ impl Consensus {
     /// This member still votes. With its longer log, it would otherwise often win again.
     pub fn give_way(&mut self) {
         self.step_down();
-        self.give_way_ticks = timeouts::GIVE_WAY.of_ticks(self.election_ticks);
+        self.pause.ticks = timeouts::GIVE_WAY.of_ticks(self.election_ticks);
     }
 
     /// Reports that the connection to `peer` broke. Call this once for each broken connection,
@@ -576,7 +578,7 @@ impl Consensus {
     /// Returns whether this member may start an election.
     fn may_campaign(&self) -> bool {
         !self.is_disk_overdue
-            && self.give_way_ticks == 0
+            && self.pause.ticks == 0
             && !self.is_restoring()
             && (!self.is_sole_voter() || self.is_log_durable())
     }

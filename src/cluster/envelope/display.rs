@@ -43,7 +43,8 @@ impl fmt::Display for EnvelopeBody {
             }
             Self::Crash(report) => write!(f, "crash of boot {}", report.boot),
             Self::Links(report) => write!(f, "links, {} cut", report.unheard.len()),
-            Self::Fitness(report) => write!(f, "fit for {:?}", report.fit_for),
+            Self::Stability(report) => write!(f, "stable for {:?}", report.stable_for),
+            Self::Echo(echo) => write!(f, "echo {}", echo.sequence),
             Self::WallTime { time } => write!(f, "a job is overdue at {time}"),
             Self::Progress(_) => f.write_str("progress of the members"),
         }

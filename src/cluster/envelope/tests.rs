@@ -1,10 +1,12 @@
+use std::time::Duration;
+
 use super::*;
 use crate::base::entry::{ConfState, SnapshotMetadata};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, Revision};
 use crate::base::members::{ClusterView, ViewMember};
 use crate::cluster::consensus::{LeaderResponse, PossibleCommits};
-use crate::cluster::members::{HelloReply, Verdict};
+use crate::cluster::members::{EchoReport, Fitness, HelloReply, Verdict};
 use crate::error::ErrorKind;
 use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, decoded};
 
@@ -67,8 +69,18 @@ fn bodies() -> Vec<EnvelopeBody> {
     others.into_iter().chain(acks).chain(bodies_with_parts()).chain(hellos()).collect()
 }
 
-fn second_format_bodies() -> [EnvelopeBody; 1] {
-    [EnvelopeBody::WallTime { time: 1 << 40 }]
+fn second_format_bodies() -> [EnvelopeBody; 2] {
+    let fitness = Fitness { write_time: Some(Duration::from_nanos(6)), unreached: (7, 8) };
+    let on_trial = vec![NodeId::new(9)];
+    let echo = Echo {
+        sequence: 1,
+        sent_at: 2,
+        returned: Some(3),
+        round_trip: Duration::from_nanos(4),
+        report: EchoReport { sync_time: Duration::from_nanos(5), fitness, on_trial },
+        padding: Bytes::from_static(&[0; 3]),
+    };
+    [EnvelopeBody::WallTime { time: 1 << 40 }, EnvelopeBody::Echo(Box::new(echo))]
 }
 
 fn all_bodies() -> Vec<EnvelopeBody> {
@@ -154,7 +166,7 @@ fn the_envelopes_for_priorities_have_a_fixed_encoding() {
     let fitness = [5_u64, 2].map(u64::to_le_bytes).concat();
     let raft_message = |kind| [&[kind][..], &3_u64.to_le_bytes()].concat();
     let samples =
-        [(18, fitness, "fit for 5ns"), (19, raft_message(9), "campaign request (term 3)")];
+        [(18, fitness, "stable for 5ns"), (19, raft_message(9), "campaign request (term 3)")];
     for (kind, bytes, text) in samples {
         let body = EnvelopeBody::decode(kind, bytes.clone().into()).unwrap();
         assert_eq!(body.to_string(), text);
@@ -172,7 +184,7 @@ fn envelopes_of_all_kinds_match_their_fixture() {
     assert_fixture("quorum-messages", quorum_messages().iter().map(sealed));
     assert_fixture_of(Format::SECOND, "envelopes", second_format_bodies().iter().map(sealed));
     let bodies = all_bodies();
-    let tested_elsewhere = [KIND_RAFT, KIND_FITNESS, KIND_EXPLICIT_TRANSFER];
+    let tested_elsewhere = [KIND_RAFT, KIND_STABILITY, KIND_EXPLICIT_TRANSFER];
     for kind in (0..=u8::MAX).filter(|kind| !tested_elsewhere.contains(kind)) {
         let error = EnvelopeBody::decode(kind, Bytes::new()).err();
         let is_unknown = error == Some(Malformed { what: "envelope kind" });

@@ -509,7 +509,8 @@ impl Core {
 
     /// Returns the best member to transfer the leadership to. `None` if this member does not lead.
     pub fn successor(&self) -> Option<NodeId> {
-        successor(&self.serving.cx, self.machine(), &self.stage.replica()?.consensus)
+        let replica = self.stage.replica()?;
+        successor(&self.serving.cx, self.machine(), &replica.consensus, &replica.health.standings)
     }
 
     /// Returns what the next entry waits for. All pending writes wait for that entry.
@@ -546,6 +547,12 @@ impl Core {
     /// Returns why the disks have no room for a write that adds data, or `None` if they have.
     pub fn disk_refusal(&self) -> Option<&'static str> {
         self.serving.disk.refusal(&self.serving.cx)
+    }
+
+    /// Describes the slow disks, if this member has one or needs one for a quorum.
+    pub fn slow_disks(&self) -> Option<String> {
+        let ServingState { cx, machine, disk, .. } = &self.serving;
+        self.stage.replica()?.health.describe_slow_disks(cx, machine.conf(), disk)
     }
 
     /// Returns the names of the members that do not catch up despite repeated snapshots.

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use super::admission::{Admission, ReplicaEnd};
 use super::changes::ChangeCoordinator;
+use super::echoes::Echoes;
+use super::fitness::{Standing, Standings};
 use super::lag::CommitHistory;
 use super::links::Links;
 use super::report::{MemberProgress, ProgressReport};
@@ -42,6 +44,8 @@ pub struct MemberHealth {
     /// When this member last made or received a report that a quorum has stalled.
     pub stalled_at: Option<Instant>,
     pub links: Links,
+    pub echoes: Echoes,
+    pub standings: Standings,
     pub commits: CommitHistory,
     pub stability: Stability,
     /// See [`Autopilot::awaits_other_cluster`].
@@ -138,6 +142,7 @@ impl LearnerRound {
 impl MemberHealth {
     pub fn on_leader_changed(&mut self, cx: &Context) {
         self.learners.clear();
+        self.standings = Standings::default();
         self.links.on_leader_changed();
         self.stability.on_leader_changed(cx);
         self.next_report_at = Instant::default();
@@ -205,7 +210,6 @@ impl MemberHealth {
         let observe = |&Member { id, invited_at, .. }: &Member| {
             let absence = cx.absence(id)?;
             let round = self.learners.get(&id);
-            let fit_for = self.stability.fit_for(cx, id);
             let observation = MemberObservation {
                 silence: cx.heard_at(id).map(age).filter(|age| *age < election),
                 absence: cx.unanswered_for(id),
@@ -215,9 +219,12 @@ impl MemberHealth {
                 is_disk_full: peer_room(cx, id) < DiskRoom::Data,
                 failures: self.failures.get(&id).map_or(0, |failures| failures.count(cx.now)),
                 setbacks: self.stability.setbacks(cx, id),
-                fit_for,
-                reaches_all_voters: fit_for.is_some()
-                    && self.links.reaches_all_voters(cx, members, id),
+                standing: self.standings.of(cx, id),
+                stable_for: self
+                    .stability
+                    .stable_for(cx, id)
+                    .min(self.standings.as_good_for(cx, id)),
+                tried_for: self.standings.tried_for(cx, id),
                 invited_for: self.invitations.get(&(id, invited_at)).copied().map(age),
             };
             Some((id, observation))
@@ -322,6 +329,9 @@ impl<'a> HealthHandler<'a> {
             }
         }
         self.health.stability.report(self.cx, self.machine.members(), self.disk, self.snapshots);
+        if self.admission.is_admitted() {
+            self.health.send_echoes(self.cx, self.machine.members(), self.disk);
+        }
         self.note_invitations();
         self.count_failures();
     }
@@ -331,7 +341,13 @@ impl<'a> HealthHandler<'a> {
         self.count_unanswered_ticks();
         self.health.links.watch_followers(self.cx, self.consensus, self.snapshots);
         self.measure_learners();
-        if let Some(change) = self.health.autopilot(self.cx, self.machine.members()).next_change() {
+        let members = self.machine.members();
+        self.health.compare_members(self.cx, members, self.consensus, self.disk);
+        let autopilot = self.health.autopilot(self.cx, members);
+        for (id, is_due) in autopilot.trials() {
+            self.health.standings.set_trial(self.cx, id, is_due);
+        }
+        if let Some(change) = autopilot.next_change() {
             self.changes.request(self.cx, self.writes, &Command::ChangeMembers(Box::new(change)));
         }
         if let Some(raise) = due_raise(self.cx, self.machine) {
@@ -340,7 +356,6 @@ impl<'a> HealthHandler<'a> {
 
         // New standbys and closing voters wait for a report about the current member list. So if
         // there are any, report a change of the list immediately.
-        let members = self.machine.members();
         let is_new = self.health.reported_version != members.version();
         self.health.reported_version = members.version();
         let waits =
@@ -400,7 +415,7 @@ impl<'a> HealthHandler<'a> {
         }
     }
 
-    /// Counts a failure for each voter that has become a standby while it was silent.
+    /// Counts a failure for each voter that has become a standby while it was silent or failed.
     ///
     /// Every member keeps these counts, so that a new leader knows which replicas fail repeatedly.
     fn count_failures(&mut self) {
@@ -409,7 +424,8 @@ impl<'a> HealthHandler<'a> {
         health.failures.retain(|id, _| members.get(*id).is_some());
         for member in health.voters.iter().filter_map(|id| members.get(*id)) {
             let has_failed = cx.has_stopped_answering(member.id)
-                || cx.absence(member.id) >= Some(cx.settings.election);
+                || cx.absence(member.id) >= Some(cx.settings.election)
+                || health.standings.of(cx, member.id) == Standing::Failed;
             if member.is_standby && member.candidacy.is_willing() && has_failed {
                 health.failures.get_or_default(member.id).record(cx.now);
             }

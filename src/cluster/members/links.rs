@@ -26,10 +26,10 @@ use crate::cluster::replication::Context;
 use crate::cluster::replication::disk::DiskState;
 use crate::cluster::replication::snapshots::Snapshots;
 use crate::requests::PendingWrites;
-use crate::state_machine::{Command, Member, Membership};
+use crate::state_machine::Command;
 
-/// The padding of the entry that tests the links of the leader. It exceeds a jumbo frame.
-static PADDING: [u8; 10 << 10] = [0; 10 << 10];
+/// The padding of a message that tests a link. It exceeds a jumbo frame.
+pub(super) static PADDING: Bytes = Bytes::from_static(&[0; 10 << 10]);
 
 /// What a follower tells the leader about its links. A voter also sends it to the other voters,
 /// which only note that it has arrived.
@@ -222,7 +222,7 @@ impl Links {
         if !is_due {
             return;
         }
-        let command = Command::Padding { bytes: Bytes::from_static(&PADDING) };
+        let command = Command::Padding { bytes: PADDING.clone() };
         // If the log rejects the entry, the next tick tries again.
         if consensus.propose(vec![cx.encode_once(&command)]).is_ok() {
             self.padded_index = consensus.last_index();
@@ -265,17 +265,11 @@ impl Links {
         })
     }
 
-    /// Returns whether the follower `id` has working links to all other voters that follow.
-    pub(super) fn reaches_all_voters(
-        &self,
-        cx: &Context,
-        members: &Membership,
-        id: NodeId,
-    ) -> bool {
-        let follows = |voter: &&Member| {
-            !voter.learner && voter.id != cx.identity.node && !cx.has_stopped_answering(voter.id)
-        };
-        members.iter().filter(follows).all(|voter| voter.id == id || self.is_linked(id, voter.id))
+    /// Returns whether the follower `id` or another one reports that a link between them is cut.
+    pub(super) fn has_cut_link(&self, id: NodeId) -> bool {
+        self.followers.iter().any(|(reporter, follower)| {
+            follower.report.unheard.iter().any(|unheard| [*reporter, *unheard].contains(&id))
+        })
     }
 
     /// Returns whether two followers have reported that they hear each other.

@@ -10,6 +10,8 @@
 //! | `health.rs` | the leader observes all members |
 //! | `lag.rs` | for how long a voter has lacked committed entries |
 //! | `links.rs` | links that lose only large messages, and cut links between followers |
+//! | `echoes.rs` | the round trips between the members that can vote |
+//! | `fitness.rs` | how well each member could lead or vote, compared with the leader |
 //! | `stability.rs` | how stable the members with a higher priority are |
 //! | `autopilot/` | the policy that derives changes of the members from these observations |
 //! | `report.rs` | the leader reports its observations; whether a member is ready, or may close |
@@ -21,6 +23,8 @@
 mod admission;
 pub mod autopilot;
 mod changes;
+mod echoes;
+mod fitness;
 mod health;
 mod hello;
 mod lag;
@@ -34,6 +38,12 @@ mod upgrade;
 
 pub use self::admission::{Admission, ReplicaEnd};
 pub use self::changes::{ChangeCoordinator, ChangeHandler};
+pub use self::echoes::Echo;
+#[cfg(test)]
+pub use self::echoes::EchoReport;
+#[cfg(test)]
+pub use self::fitness::Fitness;
+pub use self::fitness::{Standing, Standings};
 pub use self::health::{HealthHandler, MemberHealth};
 pub use self::hello::{Hello, HelloHandler};
 #[cfg(any(test, feature = "internals"))]
@@ -45,7 +55,7 @@ pub use self::probe::{
     SearchInput, SearchMessage, outdated_proof, removal_proof,
 };
 pub use self::report::{CloseDelay, ProgressReport, ReportedMembers};
-pub use self::stability::FitnessReport;
+pub use self::stability::StabilityReport;
 use super::io::Input;
 use crate::error::Result;
 

@@ -10,8 +10,8 @@
 //! | a crash | all other members | The member itself forgets it. |
 //! | a transfer to it that has failed | the leader that has tried | No other member learns of it. |
 //!
-//! A member sends its own evidence in a [`FitnessReport`], and only while it is fit and outranks
-//! the leader or a voter. So a cluster with equal priorities sends none.
+//! A member sends its own evidence in a [`StabilityReport`], and only while it is stable and
+//! outranks the leader or a voter. So a cluster with equal priorities sends none.
 
 use std::time::Duration;
 
@@ -31,26 +31,26 @@ const MAX_FORMER_MEMBERS: usize = 64;
 
 /// The message in which a member tells the leader that it could vote or lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FitnessReport {
-    /// For how long the member has been fit without interruption.
-    pub fit_for: Duration,
+pub struct StabilityReport {
+    /// For how long the member has been stable without interruption.
+    pub stable_for: Duration,
     /// How often the member has recently lost the leadership without handing it over.
     pub lost_terms: u32,
 }
 
-impl_encode!(struct FitnessReport { fit_for, lost_terms });
+impl_encode!(struct StabilityReport { stable_for, lost_terms });
 
 /// What this member knows about its own stability, and about that of the others.
 #[derive(Debug, Default)]
 pub struct Stability {
     /// The term that this member has begun because a caller chose it as the leader.
     pub chosen_term: Option<Term>,
-    fit_since: Option<Instant>,
+    stable_since: Option<Instant>,
     lost_terms: Failures,
     next_report_at: Instant,
     records: VecMap<NodeId, StabilityRecord>,
     /// On the leader: the last report of each member.
-    reports: VecMap<NodeId, ReceivedFitness>,
+    reports: VecMap<NodeId, ReceivedStability>,
     /// The last transfer for a priority that this member has started, until its result is known.
     attempt: Option<TransferAttempt>,
 }
@@ -67,8 +67,8 @@ struct StabilityRecord {
 }
 
 #[derive(Debug)]
-struct ReceivedFitness {
-    report: FitnessReport,
+struct ReceivedStability {
+    report: StabilityReport,
     received_at: Instant,
 }
 
@@ -112,7 +112,7 @@ impl Stability {
 
     /// Notes that this member no longer leads. `is_requested` is true if it has handed over.
     pub fn on_leadership_ended(&mut self, cx: &Context, is_requested: bool) {
-        self.fit_since = None;
+        self.stable_since = None;
         if !is_requested && !self.is_transferring(cx) {
             self.lost_terms.record(cx.now);
         }
@@ -139,9 +139,9 @@ impl Stability {
         self.records.get_or_default(to).setbacks.record(cx.now);
     }
 
-    pub fn on_report(&mut self, cx: &Context, from: NodeId, report: FitnessReport) {
+    pub fn on_report(&mut self, cx: &Context, from: NodeId, report: StabilityReport) {
         if cx.is_leader() && self.records.contains_key(&from) {
-            self.reports.insert(from, ReceivedFitness { report, received_at: cx.now });
+            self.reports.insert(from, ReceivedStability { report, received_at: cx.now });
         }
     }
 
@@ -155,13 +155,15 @@ impl Stability {
     ) {
         let max_age = timeouts::LEADER_MISSING.of(cx.settings.election);
         let has_working_disk = !disk.is_full() && !disk.is_overdue() && snapshots.failure.is_none();
-        let is_fit = has_working_disk
+        let is_stable = has_working_disk
             && cx.is_announced
             && cx.stop_stage() == StopStage::Running
             && cx.leader_report_age().is_some_and(|age| age < max_age);
-        self.fit_since = is_fit.then_some(self.fit_since.unwrap_or(cx.now));
+        self.stable_since = is_stable.then_some(self.stable_since.unwrap_or(cx.now));
 
-        let (Some(fit_since), Some(leader)) = (self.fit_since, cx.role.leader) else { return };
+        let (Some(stable_since), Some(leader)) = (self.stable_since, cx.role.leader) else {
+            return;
+        };
         let Some(own) = members.get(cx.identity.node) else { return };
         let is_outranked = |other: &Member| {
             let is_rival = if own.learner { !other.learner } else { other.id == leader };
@@ -170,9 +172,9 @@ impl Stability {
         let is_wanted = (!own.learner || own.is_candidate()) && members.iter().any(is_outranked);
         if is_wanted && cx.now >= self.next_report_at {
             self.next_report_at = cx.now.after(cx.settings.progress_interval());
-            let fit_for = cx.now.since(fit_since);
-            let report = FitnessReport { fit_for, lost_terms: self.lost_terms.count(cx.now) };
-            cx.send(leader, &EnvelopeBody::Fitness(report));
+            let stable_for = cx.now.since(stable_since);
+            let report = StabilityReport { stable_for, lost_terms: self.lost_terms.count(cx.now) };
+            cx.send(leader, &EnvelopeBody::Stability(report));
         }
     }
 
@@ -180,18 +182,18 @@ impl Stability {
         self.attempt.as_ref().is_some_and(|attempt| cx.now < attempt.deadline)
     }
 
-    /// Returns whether any member has reported its fitness to this leader.
+    /// Returns whether any member has reported its stability to this leader.
     pub(super) fn has_reports(&self) -> bool {
         !self.reports.is_empty()
     }
 
-    /// Returns for how long a member has been fit and without a setback, if it is fit now.
-    pub(super) fn fit_for(&self, cx: &Context, id: NodeId) -> Option<Duration> {
-        let ReceivedFitness { report, received_at } = self.reports.get(&id)?;
+    /// Returns for how long a member has been stable and without a setback, if it is stable now.
+    pub(super) fn stable_for(&self, cx: &Context, id: NodeId) -> Option<Duration> {
+        let ReceivedStability { report, received_at } = self.reports.get(&id)?;
         let is_current = cx.now.since(*received_at) <= cx.settings.progress_interval();
         let setback_at = self.records.get(&id)?.setbacks.newest();
         let calm_for = setback_at.map_or(Duration::MAX, |at| cx.now.since(at));
-        is_current.then_some(report.fit_for.min(calm_for))
+        is_current.then_some(report.stable_for.min(calm_for))
     }
 
     /// Returns the number of a member's recent crashes, lost terms and failed transfers.

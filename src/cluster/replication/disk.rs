@@ -23,7 +23,10 @@
 //! Reports are repeated with every tick, and expire after an election timeout. The cluster
 //! therefore resumes automatically when there is room again.
 
+use std::time::Duration;
+
 use super::context::Context;
+use super::sync_timer::SyncTimer;
 use crate::base::ids::{Index, NodeId};
 use crate::base::time::{Instant, timeouts};
 use crate::cluster::consensus::Message;
@@ -103,6 +106,7 @@ pub struct DiskState {
     /// `None` if the free space is unknown.
     pub free_bytes: Option<u64>,
     pub space: DiskSpace,
+    pub syncs: SyncTimer,
     /// The part of the free space that further entries may take.
     spare_bytes: Option<u64>,
     /// The free space below which this member accepts no data.
@@ -284,9 +288,10 @@ impl DiskState {
         }
     }
 
-    /// Returns whether a log sync or a committed entry has been overdue for an election timeout.
-    pub fn is_stalled(&self, cx: &Context) -> bool {
-        self.overdue_since.is_some_and(|since| cx.now.since(since) >= cx.settings.election)
+    /// Returns the time that this disk needs for a sync, or for which it has hung so far.
+    pub fn sync_time(&self, cx: &Context) -> Duration {
+        let hung_for = |since| cx.now.since(since) + timeouts::SLOW_DISK.of(cx.settings.election);
+        self.syncs.sync_time().max(self.overdue_since.map(hung_for).unwrap_or_default())
     }
 
     /// Returns the room that a majority of the members has.

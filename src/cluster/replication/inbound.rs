@@ -27,7 +27,7 @@ use crate::base::ids::NodeId;
 use crate::cluster::consensus::{self, Consensus, Message, StepError};
 use crate::cluster::envelope::{Envelope, EnvelopeBody, FetchedRecords};
 use crate::cluster::members::{
-    Admission, FitnessReport, Hello, LinkReport, ProgressReport, ReplicaEnd,
+    Admission, Echo, Hello, LinkReport, ProgressReport, ReplicaEnd, StabilityReport,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::PositionList;
@@ -52,7 +52,8 @@ pub enum ReplicaMessage {
     UnknownBoot,
     Progress(ProgressReport),
     Links(LinkReport),
-    Fitness(FitnessReport),
+    Echo(Box<Echo>),
+    Stability(StabilityReport),
     ExplicitTransfer(Message),
     Crash(CrashReport),
     WallTime(u64),
@@ -117,7 +118,8 @@ impl<'a> EnvelopeHandler<'a> {
             _ if !self.admission.is_admitted() => {}
             EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
             EnvelopeBody::Links(report) => return Ok(Some(ReplicaMessage::Links(report))),
-            EnvelopeBody::Fitness(report) => return Ok(Some(ReplicaMessage::Fitness(report))),
+            EnvelopeBody::Stability(report) => return Ok(Some(ReplicaMessage::Stability(report))),
+            EnvelopeBody::Echo(echo) => return Ok(Some(ReplicaMessage::Echo(echo))),
             EnvelopeBody::ExplicitTransfer(message) => {
                 return Ok(Some(ReplicaMessage::ExplicitTransfer(message)));
             }

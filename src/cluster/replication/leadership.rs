@@ -9,7 +9,7 @@ use crate::base::time::{Instant, timeouts};
 use crate::cluster::consensus::{Consensus, ConsensusRole, Message};
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::io::{RequestId, Response};
-use crate::cluster::members::MemberHealth;
+use crate::cluster::members::{MemberHealth, Standing, Standings};
 use crate::config::TICKS_PER_HEARTBEAT;
 use crate::error::{Error, ErrorKind};
 use crate::requests::AgentContext;
@@ -166,6 +166,16 @@ impl<'a> LeadershipHandler<'a> {
         }
     }
 
+    /// Returns the voter to which this leader should hand over now, because of its fitness.
+    pub fn better_leader(&self) -> Option<NodeId> {
+        let standings = &self.health.standings;
+        if !standings.has_better_member(self.cx) {
+            return None;
+        }
+        successor(self.cx, self.machine, self.consensus, standings)
+            .filter(|id| standings.of(self.cx, *id) == Standing::Better)
+    }
+
     /// Returns the voter to which this leader should hand over now, because of its priority.
     pub fn preferred_leader(&self) -> Option<NodeId> {
         self.health
@@ -190,6 +200,8 @@ impl<'a> LeadershipHandler<'a> {
             "this node is closing"
         } else if self.health.stability.is_transferring(self.cx) {
             "the peer has a higher priority"
+        } else if self.health.standings.of(self.cx, to) == Standing::Better {
+            "the disk or the links of this member are worse than those of the peer"
         } else if self.machine.members().pending().is_some() {
             "the voters are changing"
         } else {
@@ -255,8 +267,13 @@ pub fn refuse_transfer(cx: &mut Context, request_id: RequestId) {
 /// Transfers the leadership to the best successor.
 ///
 /// Does nothing if this member does not lead, or if there is no successor.
-pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
-    if let Some(to) = successor(cx, machine, consensus) {
+pub fn resign(
+    cx: &Context,
+    machine: &StateMachine,
+    consensus: &mut Consensus,
+    standings: &Standings,
+) {
+    if let Some(to) = successor(cx, machine, consensus, standings) {
         // Ignore an error: this member then remains the leader, just as if there were no successor.
         let _ = consensus.transfer_leadership(to);
     }
@@ -264,9 +281,14 @@ pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
 
 /// Returns the best next leader among the reachable voters that are not stopping.
 ///
-/// Prefers more room on the disk, then the more up-to-date log, then the higher priority, and then
-/// the more recent response. Returns `None` if this member does not lead.
-pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
+/// Prefers more room on the disk, then the better standing, the more up-to-date log, the higher
+/// priority, and the more recent response. Returns `None` if this member does not lead.
+pub fn successor(
+    cx: &Context,
+    machine: &StateMachine,
+    consensus: &Consensus,
+    standings: &Standings,
+) -> Option<NodeId> {
     let stays = |id| {
         let member = machine.members().get(id);
         member.is_some_and(|member| member.candidacy.stop_stage == StopStage::Running)
@@ -280,7 +302,8 @@ pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) ->
         .filter(|peer| peer.reachable_ticks > 0 && stays(peer.id))
         .max_by_key(|peer| {
             let priority = priority(peer.id, peer.reachable_ticks);
-            (peer_room(cx, peer.id), peer.matched, priority, peer.reachable_ticks)
+            let standing = standings.of(cx, peer.id);
+            (peer_room(cx, peer.id), standing, peer.matched, priority, peer.reachable_ticks)
         })
         .map(|peer| peer.id)
 }

@@ -11,7 +11,7 @@
 //! | [`Context::has_stopped_answering`] | this member, while it leads | a response to Raft |
 //! | [`Context::has_contact`] | this member | a progress report of a leader |
 //!
-//! Hellos, reports on links, commit notices and the messages of read rounds do not count as
+//! Hellos, echoes, reports on links, commit notices and the messages of read rounds do not count as
 //! envelopes. `docs/internals/failure-detection.md` explains which question suits which decision.
 
 use std::time::Duration;

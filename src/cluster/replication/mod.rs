@@ -23,6 +23,7 @@
 //! | `leadership` | transfers the leadership |
 //! | `crashes` | acts on the evidence that another member has crashed |
 //! | `disk` | tracks slow and full disks |
+//! | `sync_timer` | measures the syncs of the log |
 //!
 //! The replica also owns the components of two sibling modules: `cluster/consensus/` drives the
 //! `raft` crate, and `cluster/members/` admits this node and changes the members.
@@ -63,6 +64,7 @@ mod serving_state;
 mod settings;
 pub mod snapshots;
 pub(super) mod state_checks;
+mod sync_timer;
 mod value_reads;
 mod wall_time;
 mod writes;

@@ -9,7 +9,7 @@ use super::context::{Context, DueWork};
 use super::crashes::{CrashHandler, Crashes};
 use super::disk::full_peers;
 use super::inbound::{EnvelopeHandler, ReplicaMessage};
-use super::leadership::{LeadershipHandler, LeadershipTransfer, resign};
+use super::leadership::{LeadershipHandler, LeadershipTransfer};
 use super::lease_clock::LeaseTicker;
 use super::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
 use super::repair::{Repair, RepairHandler};
@@ -272,7 +272,8 @@ impl RaftReplica {
             ReplicaMessage::Links(report) => {
                 self.health.links.on_report(&mut serving.cx, from, report);
             }
-            ReplicaMessage::Fitness(report) => {
+            ReplicaMessage::Echo(echo) => self.health.echoes.on_echo(&serving.cx, from, *echo),
+            ReplicaMessage::Stability(report) => {
                 self.health.stability.on_report(&serving.cx, from, report);
             }
             ReplicaMessage::ExplicitTransfer(message) => {
@@ -368,24 +369,10 @@ impl RaftReplica {
         }
         HealthHandler::new(serving, self).tick(awaits_other_cluster);
         serving.reads.repeat_if_overdue(&mut serving.cx, &mut self.consensus);
-        if !serving.cx.is_leader() {
-            serving.writes.expire_attempts(&serving.cx);
-        } else if self.health.links.must_give_way(&serving.cx, serving.machine.conf()) {
-            // A transfer would wait for its target to catch up.
-            self.consensus.give_way();
-            serving.cx.report(move |cluster, member| {
-                tracing::warn!(%cluster, member, "giving up the Raft leadership: no entry commits");
-            });
-        } else if serving.disk.is_stalled(&serving.cx) {
-            // Hand over the leadership. A leader with a hanging disk applies nothing, and its
-            // heartbeats would keep the other members from electing a new leader.
-            resign(&serving.cx, &serving.machine, &mut self.consensus);
+        if serving.cx.is_leader() {
+            self.review_leadership(serving);
         } else {
-            self.health.links.test_own_links(&serving.cx, &mut self.consensus, &serving.disk);
-            if let Some(to) = LeadershipHandler::new(serving, self).preferred_leader() {
-                WriteHandler::new(serving, self).propose_tick();
-                LeadershipHandler::new(serving, self).yield_to(to);
-            }
+            serving.writes.expire_attempts(&serving.cx);
         }
 
         let has_new_routes =
@@ -418,6 +405,30 @@ impl RaftReplica {
         cx.peers.expire_pieces(cx.now, cx.settings.piece_timeout());
         retention.compact_if_due(cx, machine.mvcc(), disk, writes);
         retention.report_quota(cx, machine.mvcc());
+    }
+
+    /// Passes the leadership on if another member should have it, and else tests disks and links.
+    fn review_leadership(&mut self, serving: &mut ServingState) {
+        let better = LeadershipHandler::new(serving, self).better_leader();
+        // A transfer waits until its target has the whole log, which a bad link can prevent.
+        let must_give_way = self.health.links.must_give_way(&serving.cx, serving.machine.conf())
+            || better.is_some_and(|to| self.health.standings.is_transfer_overdue(&serving.cx, to));
+        if must_give_way {
+            self.consensus.give_way();
+            serving.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, "giving up the Raft leadership: no entry commits");
+            });
+        } else if let Some(to) = better {
+            // After an error, the next tick tries again.
+            let _ = self.consensus.transfer_to_current_voter(to);
+        } else {
+            self.health.links.test_own_links(&serving.cx, &mut self.consensus, &serving.disk);
+            self.health.test_disks(&serving.cx, &mut self.consensus, &serving.disk);
+            if let Some(to) = LeadershipHandler::new(serving, self).preferred_leader() {
+                WriteHandler::new(serving, self).propose_tick();
+                LeadershipHandler::new(serving, self).yield_to(to);
+            }
+        }
     }
 
     /// Fails the pending leadership transfer if its deadline has passed.
@@ -512,6 +523,8 @@ impl RaftReplica {
                     }
                     note_logged_writes(cx, &mut serving.writes, &log_write.entries);
                     serving.unsynced = Some(log_write.ticket);
+                    let sizes = log_write.entries.iter().map(|entry| entry.data.len() as u64);
+                    serving.disk.syncs.on_write(cx.now, sizes.sum());
                     cx.push(Output::Persist(log_write));
                 }
                 ConsensusEffect::Committed { entries } => {

@@ -105,6 +105,7 @@ impl ServingState {
         match report {
             DiskInput::Persisted(ticket) => {
                 self.unsynced = self.unsynced.filter(|last_write| *last_write > ticket);
+                self.disk.syncs.on_synced(self.cx.now, self.unsynced.is_some());
             }
             DiskInput::Overdue(is_overdue) => self.disk.set_overdue(&self.cx, is_overdue),
             DiskInput::Full(is_full) => self.disk.set_full(&self.cx, is_full),

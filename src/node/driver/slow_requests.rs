@@ -29,7 +29,7 @@ impl SlowRequests {
     /// Logs the slow responses of an iteration.
     ///
     /// If a write has timed out, this adds the stage in which it waited longest to the error text.
-    /// A read's error already names its stage.
+    /// A read's error already names its stage. Each timeout also names the slow disks.
     pub(super) fn end_iteration(
         &mut self,
         now: Instant,
@@ -54,6 +54,12 @@ impl SlowRequests {
                 )
             {
                 error.add_note(format_args!("it has mostly waited for {}", times().longest()));
+            }
+            if let Response::Failed(error) = response
+                && error.kind() == ErrorKind::Timeout
+                && let Some(slow_disks) = core.slow_disks()
+            {
+                error.add_note(format_args!("{slow_disks}"));
             }
 
             if self.served_since.is_none()

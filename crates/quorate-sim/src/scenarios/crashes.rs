@@ -104,7 +104,7 @@ fn a_client_of_the_crashed_leader_writes_again_at_once() {
 }
 
 /// LIN-16, LSE-30. The link to the witness is cut, so no message of the leader disproves the
-/// report.
+/// report. After a longer cut, the leader would hand over (MEM-64).
 #[test]
 fn one_false_witness_deposes_no_leader_and_ends_no_session() {
     let scenario = Scenario::with_default_timers();
@@ -112,7 +112,7 @@ fn one_false_witness_deposes_no_leader_and_ends_no_session() {
     let sessions =
         [&scenario.leader, other].map(|name| scenario.tied_session(&scenario.store(name)));
     let before = term(&scenario.cluster, &scenario.leader);
-    for _ in 0..20 {
+    for _ in 0..14 {
         scenario.cluster.heal();
         scenario.cluster.report_gone(&scenario.leader, witness, Duration::ZERO).unwrap();
         scenario.cluster.report_gone(other, witness, Duration::ZERO).unwrap();

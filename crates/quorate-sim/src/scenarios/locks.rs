@@ -363,7 +363,9 @@ fn no_guard_arrives_while_its_session_is_about_to_expire() {
         let holder = scenario.wait(kind.acquire(&scenario.store(other), "l")).unwrap();
         let waiter = scenario.start(kind.acquire(&scenario.store(follower), "l"));
         scenario.run(SECOND * 2);
-        scenario.cluster.cut(follower, &scenario.leader).unwrap();
+        for to in [&scenario.leader, other] {
+            scenario.cluster.cut(follower, to).unwrap();
+        }
         scenario.run(SECOND * 7);
         let token = holder.token();
         scenario.wait(holder.release()).unwrap();

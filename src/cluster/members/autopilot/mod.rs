@@ -22,6 +22,7 @@ mod votes;
 use std::time::Duration;
 
 use self::votes::{VoteMove, VotePlanner};
+use super::Standing;
 use crate::base::ids::NodeId;
 use crate::base::members::PromotionDelay;
 use crate::base::vec_map::VecMap;
@@ -56,10 +57,12 @@ pub struct MemberObservation {
     pub failures: u32,
     /// How often the member has recently crashed, lost the leadership, or failed to take it over.
     pub setbacks: u32,
-    /// For how long the member has been fit by its own report, and has had no setback.
-    pub fit_for: Option<Duration>,
-    /// Whether the member has working links to all voters that respond to the leader.
-    pub reaches_all_voters: bool,
+    pub standing: Standing,
+    /// For how long the member has been stable by its own report, has been as good as the leader,
+    /// and has had no setback.
+    pub stable_for: Option<Duration>,
+    /// How long ago the trial of the member began.
+    pub tried_for: Option<Duration>,
     /// How long ago the member was invited, if its invitation is unused and can expire.
     pub invited_for: Option<Duration>,
 }

@@ -1,16 +1,18 @@
 //! Decides when `voter_priority` lets a member take something from a healthy member.
 //!
-//! The vote and the leadership have the same condition: the member must have been fit, and must
-//! have kept up with this leader, for a probation. Its first failure within an hour is free, and
-//! each further one multiplies the probation by four. `../stability.rs` collects the evidence.
+//! The vote and the leadership have the same condition: the member must have been stable
+//! (`../stability.rs`) and as good as this leader (`../fitness.rs`) for a probation, which ends
+//! with a trial. Its first failure within an hour is free, and each further one multiplies the
+//! probation by four.
 //!
-//! A transfer always leads to a higher priority, so only a failure can undo it. That failure
-//! lengthens the next probation, so the leadership cannot alternate for long.
+//! Only a failure or a loss of fitness undoes such a transfer. Either lengthens the next probation,
+//! so the leadership cannot alternate for long.
 
 use std::time::Duration;
 
 use super::Autopilot;
 use crate::base::ids::NodeId;
+use crate::base::time::timeouts;
 use crate::state_machine::{Member, StopStage};
 
 impl Autopilot<'_> {
@@ -23,7 +25,6 @@ impl Autopilot<'_> {
             !member.learner
                 && member.candidacy.is_willing()
                 && member.candidacy.priority > own_rank
-                && self.observed(member).reaches_all_voters
                 && self.has_earned_priority(member)
         };
         let best = self.members.iter().filter(is_better).max_by_key(|voter| self.rank(voter))?;
@@ -54,7 +55,19 @@ impl Autopilot<'_> {
         let observed = self.observed(member);
         member.candidacy.stop_stage == StopStage::Running
             && !observed.is_disk_full
-            && observed.current_for.min(observed.fit_for) >= Some(self.priority_probation(member))
+            && observed.current_for.min(observed.stable_for)
+                >= Some(self.priority_probation(member))
+            && observed.tried_for >= Some(timeouts::TRIAL.of(self.settings.election))
+    }
+
+    /// Returns for each member on probation whether it has reached its trial.
+    pub fn trials(&self) -> impl Iterator<Item = (NodeId, bool)> {
+        let trial = timeouts::TRIAL.of(self.settings.election);
+        self.members.iter().filter_map(move |member| {
+            let observed = self.observed(member);
+            let served = observed.current_for.min(observed.stable_for)?;
+            Some((member.id, served.saturating_add(trial) >= self.priority_probation(member)))
+        })
     }
 
     fn priority_probation(&self, member: &Member) -> Duration {

@@ -54,11 +54,15 @@ fn parse_member(id: NodeId, words: &str) -> (Member, (NodeId, MemberObservation)
             "priority" => member.candidacy.priority = number.try_into().unwrap(),
             "setbacks" => observed.setbacks = number.try_into().unwrap(),
             "fit" => {
-                observed.fit_for = span;
+                observed.stable_for = span;
+                observed.tried_for = span;
                 observed.current_for = span;
-                observed.reaches_all_voters = true;
+                observed.standing = Standing::AsGood;
             }
-            "cut" => observed.reaches_all_voters = false,
+            "tried" => observed.tried_for = span,
+            "good" => observed.standing = Standing::AsGood,
+            "worse" => observed.standing = Standing::Worse,
+            "failed" => observed.standing = Standing::Failed,
             "stopping" => member.candidacy.stop_stage = crate::state_machine::StopStage::Finishing,
             "silent" => {
                 observed.silence = None;
@@ -259,6 +263,25 @@ fn the_votes_go_to_the_highest_priorities_within_the_rule_for_zones() {
     ]);
 }
 
+/// MEM-64.
+#[test]
+fn a_vote_moves_from_a_worse_voter_to_a_standby_that_is_as_good_as_the_leader() {
+    THREE.check(&[
+        ("V, V, V worse, S good", "+4 -3"),
+        ("V, V, V worse priority=9, S good", "+4 -3"),
+        ("V, V, V worse, S", ""),
+        ("V, V, V worse, S good failures=2", ""),
+        ("V, V, V failed, S worse", ""),
+        ("V, V worse priority=1, V, S priority=2 fit=10", "+4 -2"),
+        ("V x, V y, V z worse, S x good", ""),
+        ("V x, V y, V z failed, S x good", "+4 -3"),
+        ("V x, V x, V y, S=99 z worse", "+4 -2"),
+        ("V x, V x, V y, S=99 z failed", ""),
+        ("V, V, V silent=2, S=9 worse priority=1, S", "+5 -3"),
+        ("V, V, V silent=2, S failed", "+4 -3"),
+    ]);
+}
+
 /// MEM-60.
 #[test]
 fn the_leadership_goes_to_the_highest_priority_after_the_votes_have_moved() {
@@ -267,7 +290,7 @@ fn the_leadership_goes_to_the_highest_priority_after_the_votes_have_moved() {
         ("V, V priority=2 fit=10, V priority=1 fit=99", "lead 2"),
         ("V, V priority=2 fit=9, V priority=1 fit=99", "lead 3"),
         ("V priority=1, V priority=1 fit=99, V", ""),
-        ("V, V priority=1 fit=99 cut, V", ""),
+        ("V, V priority=1 fit=99 tried=2, V", ""),
         ("V, V priority=1 fit=99 never, V", ""),
         ("V, V priority=1 fit=99, V, S priority=1 fit=10", "+4 -3"),
     ]);

@@ -6,9 +6,9 @@
 //! |---|---|
 //! | too many voters | the surplus become standbys |
 //! | too few voters | learners fill up the number, or else the highest odd number |
-//! | voters that are silent, closing, or set never to vote | learners take all their votes |
+//! | voters that are silent, failed, closing, or set never to vote | learners take their votes |
 //! | a zone with two voters more than that of a stable learner | the learner takes one vote |
-//! | a voter that a stable learner outranks | the same, unless the zones become less even |
+//! | a voter that is worse or outranked | the same, unless the zones become less even |
 //!
 //! A member that has repeatedly lost its vote by being silent must keep up with the log for some
 //! time before it gets a vote again. Each further failure multiplies that time by four, so a
@@ -29,6 +29,7 @@ use std::cmp::Reverse;
 use super::Autopilot;
 use crate::base::ids::NodeId;
 use crate::base::time::timeouts;
+use crate::cluster::members::Standing;
 use crate::state_machine::Member;
 
 /// How many recent failures of a member do not delay a move that spreads the votes. While that move
@@ -60,7 +61,7 @@ pub(super) struct VotePlanner<'a> {
 
 impl<'a> VotePlanner<'a> {
     pub(super) fn new(policy: &'a Autopilot<'a>) -> Self {
-        let is_fit = |member: &&Member| {
+        let can_vote = |member: &&Member| {
             let observed = policy.observed(member);
             member.is_candidate()
                 && member.replaces.is_none()
@@ -68,12 +69,12 @@ impl<'a> VotePlanner<'a> {
                 && !observed.is_disk_full
         };
         let voters = policy.members.iter().filter(|member| !member.learner).collect();
-        Self { policy, voters, candidates: policy.members.iter().filter(is_fit).collect() }
+        Self { policy, voters, candidates: policy.members.iter().filter(can_vote).collect() }
     }
 
     pub(super) fn due_move(&self) -> Option<VoteMove> {
         let urgent = self.shrink().or_else(|| self.grow()).or_else(|| self.relieve());
-        urgent.or_else(|| self.spread()).or_else(|| self.follow_priorities())
+        urgent.or_else(|| self.spread()).or_else(|| self.exchange())
     }
 
     /// Returns the learners that will be promoted, unless silent or unwilling voters recover first.
@@ -122,15 +123,16 @@ impl<'a> VotePlanner<'a> {
         promoted
     }
 
-    /// Replaces voters that are closing, have `never_votes` set, or have been silent for too long.
+    /// Replaces voters that are closing, have `never_votes` set, have failed, or are long silent.
     ///
     /// All votes move in one change. Each change takes four commits, and on slow disks the closing
     /// voters cannot wait for several changes.
     fn relieve(&self) -> Option<VoteMove> {
         let min_absence = timeouts::VOTE_LOSS.of(self.policy.settings.election);
         let absence = |voter: &Member| self.policy.observed(voter).absence;
-        let is_due =
-            |voter: &&Member| !voter.candidacy.is_willing() || absence(voter) >= Some(min_absence);
+        let is_lost =
+            |voter: &Member| !voter.candidacy.is_willing() || absence(voter) >= Some(min_absence);
+        let is_due = |voter: &&Member| is_lost(voter) || self.standing(voter) == Standing::Failed;
         // The leader may have to give up its own vote too. If the learners are too few, replace
         // the leader first if some voter stays and can succeed it, and otherwise last.
         let has_successor = self.voters.iter().any(|voter| self.stays(voter));
@@ -146,7 +148,11 @@ impl<'a> VotePlanner<'a> {
             let is_gone = voter.candidacy.is_closing()
                 || absence(voter)
                     >= Some(timeouts::BRIEF_ABSENCE.of(self.policy.settings.election));
-            let is_eligible = |learner: &Member| is_gone || self.is_reliable(learner);
+            // Any learner is better than a lost voter, but not than a failed one.
+            let is_eligible = |learner: &Member| {
+                (is_lost(voter) || self.standing(learner) >= Standing::AsGood)
+                    && (is_gone || self.is_reliable(learner))
+            };
             if let Some(learner) = self.best_candidate(&promoted, is_eligible) {
                 promoted.push(learner);
                 demoted.push(voter);
@@ -164,27 +170,32 @@ impl<'a> VotePlanner<'a> {
         is_better.then(|| VoteMove::new([learner], [voter]))
     }
 
-    /// Moves a vote to a stable learner with a higher priority, if the zones stay as even.
-    fn follow_priorities(&self) -> Option<VoteMove> {
+    /// Moves a vote to a better learner, or a preferred one as good, if the zones stay as even.
+    fn exchange(&self) -> Option<VoteMove> {
         // A voter that is failing may need the learner more.
         if !self.voters.iter().all(|voter| self.stays(voter)) {
             return None;
         }
         let policy = self.policy;
+        let is_worse = |voter: &Member| self.standing(voter) <= Standing::Worse;
         let exchange = |learner: &'a Member| {
             let is_replaceable = |voter: &&Member| {
                 let keeps_spread = voter.candidacy.zone == learner.candidacy.zone
                     || count_in_zone(&self.voters, learner) < count_in_zone(&self.voters, voter);
-                keeps_spread && policy.rank(voter) < policy.rank(learner)
+                let is_better = is_worse(voter) && self.is_reliable(learner);
+                let is_preferred = policy.rank(voter) < policy.rank(learner)
+                    && policy.has_earned_priority(learner);
+                keeps_spread && (is_better || is_preferred)
             };
             let voters = self.voters.iter().copied().filter(is_replaceable);
-            let voter = voters.min_by_key(|voter| (policy.rank(voter), voter.id == policy.leader));
+            let voter = voters.min_by_key(|voter| {
+                (!is_worse(voter), policy.rank(voter), voter.id == policy.leader)
+            });
             Some((learner, voter?))
         };
-        let stable =
-            self.candidates.iter().copied().filter(|learner| policy.has_earned_priority(learner));
-        let (learner, voter) =
-            stable.filter_map(exchange).max_by_key(|(learner, _)| policy.rank(learner))?;
+        let is_as_good = |learner: &&Member| self.standing(learner) >= Standing::AsGood;
+        let exchanges = self.candidates.iter().copied().filter(is_as_good).filter_map(exchange);
+        let (learner, voter) = exchanges.max_by_key(|(learner, _)| policy.rank(learner))?;
         Some(VoteMove::new([learner], [voter]))
     }
 
@@ -205,7 +216,9 @@ impl<'a> VotePlanner<'a> {
                 > Some(timeouts::LEARNER_SUSPECT.of(self.policy.settings.election));
             (
                 may_be_down,
+                observed.standing == Standing::Failed,
                 count_in_zone(&voters, learner),
+                observed.standing == Standing::Worse,
                 Reverse(self.policy.rank_for_free_vote(learner)),
                 observed.failures,
                 Reverse(observed.current_for),
@@ -241,7 +254,12 @@ impl<'a> VotePlanner<'a> {
     /// Returns whether `learner` has kept up long enough to take the vote of a healthy voter.
     fn is_stable(&self, learner: &Member) -> bool {
         let failures = self.policy.observed(learner).failures;
-        self.has_passed_probation(learner, failures.saturating_sub(FORGIVEN_FAILURES))
+        self.standing(learner) > Standing::Failed
+            && self.has_passed_probation(learner, failures.saturating_sub(FORGIVEN_FAILURES))
+    }
+
+    fn standing(&self, member: &Member) -> Standing {
+        self.policy.observed(member).standing
     }
 
     fn has_passed_probation(&self, learner: &Member, failures: u32) -> bool {

@@ -4,7 +4,7 @@ use super::Snapshots;
 use crate::base::ids::NodeId;
 use crate::cluster::consensus::{Consensus, Message};
 use crate::cluster::io::{Output, SnapshotInput};
-use crate::cluster::members::{Admission, ReplicaEnd};
+use crate::cluster::members::{Admission, ReplicaEnd, Standings};
 use crate::cluster::replication::RaftReplica;
 use crate::cluster::replication::apply::ApplyQueue;
 use crate::cluster::replication::disk::{DiskSpace, DiskState};
@@ -27,13 +27,15 @@ pub struct SnapshotHandler<'a> {
     snapshots: &'a mut Snapshots,
     apply_queue: &'a ApplyQueue,
     admission: &'a mut Admission,
+    standings: &'a Standings,
 }
 
 impl<'a> SnapshotHandler<'a> {
     pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, values, .. } = serving;
-        let RaftReplica { consensus, snapshots, apply_queue, admission, .. } = replica;
-        Self { cx, machine, disk, values, consensus, snapshots, apply_queue, admission }
+        let RaftReplica { consensus, snapshots, apply_queue, admission, health, .. } = replica;
+        let standings = &health.standings;
+        Self { cx, machine, disk, values, consensus, snapshots, apply_queue, admission, standings }
     }
 
     /// Handles the result of a snapshot job.
@@ -48,7 +50,7 @@ impl<'a> SnapshotHandler<'a> {
                 // If a follower is waiting for the snapshot that this leader failed to write, hand
                 // over the leadership. Another leader may be able to write a snapshot.
                 if received.is_none() && snapshots.is_requested {
-                    resign(cx, machine, self.consensus);
+                    resign(cx, machine, self.consensus, self.standings);
                 }
             }
             SnapshotInput::Taken { file, files, oldest_retained } => {
@@ -138,7 +140,7 @@ impl<'a> SnapshotHandler<'a> {
     /// majority of the voters has more room.
     pub fn report_disk(&mut self) {
         if self.disk.report(self.cx, &self.machine.conf().voters) {
-            resign(self.cx, self.machine, self.consensus);
+            resign(self.cx, self.machine, self.consensus, self.standings);
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
-use crate::cluster::members::{Admission, ReplicaEnd};
+use crate::cluster::members::{Admission, ReplicaEnd, Standings};
 use crate::cluster::replication::ServingState;
 use crate::cluster::replication::context::Context;
 use crate::state_machine::{Command, StateMachine};
@@ -219,13 +219,14 @@ pub struct StateCheckHandler<'a> {
     consensus: &'a mut Consensus,
     checks: &'a mut StateChecks,
     admission: &'a mut Admission,
+    standings: &'a Standings,
 }
 
 impl<'a> StateCheckHandler<'a> {
     pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, .. } = serving;
-        let RaftReplica { consensus, checks, admission, .. } = replica;
-        Self { cx, machine, disk, consensus, checks, admission }
+        let RaftReplica { consensus, checks, admission, health, .. } = replica;
+        Self { cx, machine, disk, consensus, checks, admission, standings: &health.standings }
     }
 
     /// Proposes a check if one is due, and continues the running one. Runs once per tick.
@@ -271,7 +272,7 @@ impl<'a> StateCheckHandler<'a> {
         let has_diverged = self.checks.evaluate(self.cx);
         if has_diverged {
             // Resigning is not needed for safety. It saves the other members an election timeout.
-            resign(self.cx, self.machine, self.consensus);
+            resign(self.cx, self.machine, self.consensus, self.standings);
             self.admission.end(ReplicaEnd::Diverged);
         }
     }

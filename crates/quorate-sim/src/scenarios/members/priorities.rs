@@ -409,7 +409,7 @@ fn a_member_with_a_cut_link_does_not_take_the_leadership() {
         scenario.assert_keeps_leading(&leader);
 
         scenario.heal();
-        assert!(scenario.time_until(|| scenario.is_led_by("a")) < ELECTION * 3);
+        assert!(scenario.time_until(|| scenario.is_led_by("a")) < RETURN);
     }
 }
 

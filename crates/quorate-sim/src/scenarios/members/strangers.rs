@@ -44,7 +44,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
         scenario.block_on(store.put("large", large.clone())).unwrap().unwrap();
     }
     scenario.advance(ELECTION);
-    assert_eq!(end_attack(&scenario), Vec::from_iter(1..=17));
+    assert_eq!(end_attack(&scenario), Vec::from_iter((1..=17).chain([21])));
     scenario.with_machine("c", |node| node.disk.set_capacity(None)).unwrap();
     scenario.settle_with_voters("a b c");
 }

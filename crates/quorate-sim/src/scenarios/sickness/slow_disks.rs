@@ -14,7 +14,10 @@ use quorate::internals::{Core, repetitions};
 const ELECTION_SYNCS: u32 = 10;
 
 /// From this duration of a sync, a member must say that its disk is slow.
-const ALARMING_SYNC: Duration = Duration::from_millis(1_500);
+const ALARMING_SYNC: Duration = Duration::from_millis(500);
+
+/// A renewal can take three syncs and a few retries, and has two thirds of the TTL.
+const MAX_SYNC_FOR_LOCKS: Duration = Duration::from_millis(1_500);
 
 const WINDOW: Duration = Duration::from_secs(40);
 
@@ -32,12 +35,9 @@ impl fmt::Display for SlowDisksCase {
     }
 }
 
-/// Returns whether the reasons that alarms and errors quote name a disk.
-///
-/// The alarms themselves belong to the node, which the simulator does not run.
+/// Returns whether the text of the alarm and of the timeouts names the disk of this member.
 fn names_disk(core: &Core) -> bool {
-    let reasons = [core.status().obstacle, core.outage().map(|(_, reason)| reason)];
-    reasons.iter().flatten().any(|reason| reason.contains("disk"))
+    core.slow_disks().is_some_and(|text| text.contains(&format!("{:?}", core.name())))
 }
 
 fn run(&SlowDisksCase { sync, has_crash, seed }: &SlowDisksCase) -> Result<Row, Failure> {
@@ -76,11 +76,12 @@ fn run(&SlowDisksCase { sync, has_crash, seed }: &SlowDisksCase) -> Result<Row, 
         .require("leader", has_leader)
         .require("reads", reads.succeeded > 0 && reads.failed == 0)
         .require("puts", puts.succeeded > 0 && puts.failed == 0)
-        .require("lock", has_crash || lost_locks == 0)
+        .require("lock", has_crash || sync > MAX_SYNC_FOR_LOCKS || lost_locks == 0)
         .require("alarm", is_named || sync < ALARMING_SYNC)
         .require("moves", bed.moves.leader <= 1 + u32::from(has_crash)))
 }
 
+/// MEM-65
 #[test]
 fn a_cluster_with_only_slow_disks_has_a_leader_and_serves_reads() {
     let mut cases = Vec::new();

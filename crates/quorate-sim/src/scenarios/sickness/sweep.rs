@@ -99,7 +99,7 @@ fn measure(
     Ok(Measurement { progress: Callers::take_progress(&callers), moves: bed.moves })
 }
 
-fn compare(sick: Measurement, dead: Measurement) -> Row {
+fn compare(sick: Measurement, dead: Measurement, keeps_locks: bool) -> Row {
     let Measurement { progress: Progress { puts, reads, lost_locks }, moves } = sick;
     let ratio = |sick: Tally, dead: Tally| f64::from(sick.succeeded) / f64::from(dead.succeeded);
     let put_ratio = ratio(puts, dead.progress.puts);
@@ -117,7 +117,7 @@ fn compare(sick: Measurement, dead: Measurement) -> Row {
         .require("dead case", baseline.failed == 0 && dead.progress.lost_locks == 0)
         .require("rate", put_ratio >= MIN_RATIO && read_ratio >= MIN_RATIO)
         .require("calls", failed == 0)
-        .require("lock", lost_locks == 0)
+        .require("lock", lost_locks == 0 || !keeps_locks)
         .require("moves", moves.leader <= MAX_MOVES && moves.voters <= MAX_MOVES)
 }
 
@@ -132,7 +132,11 @@ fn check(stride: usize, window: Duration, cases: impl IntoIterator<Item = SweepC
                 *unknown.insert(measure(situation, window, |bed| bed.crash(&bed.subject).unwrap())?)
             }
         };
-        Ok(compare(sick, dead))
+        // A leader that loses large envelopes looks like one on a slow link for seven election
+        // timeouts (MEM-51), which is longer than a session lasts without a renewal.
+        let stalls =
+            situation.role == Role::Leader && matches!(sickness, Sickness::LargeLoss { .. });
+        Ok(compare(sick, dead, !stalls))
     });
 }
 
@@ -163,6 +167,7 @@ fn sweep(sicknesses: &[Sickness]) {
     check(STRIDE, if is_full_effort() { LONG_WINDOW } else { SHORT_WINDOW }, cases);
 }
 
+/// MEM-63, MEM-64
 #[test]
 fn slow_syncs() {
     let times = [200, 350, 500, 650, 800, 1_000, 1_200, 1_500, 1_800, 2_000, 3_000, 5_000];

@@ -227,6 +227,7 @@ impl Encode for Response {
             Self::Clock(now) => put_variant!(out, 11, now),
             Self::ClientNames(names) => put_variant!(out, 12, names),
             Self::Turn(turn) => put_variant!(out, 13, turn),
+            Self::Handed(handed) => put_variant!(out, 14, handed),
             Self::Lease(_)
             | Self::Opened(_)
             | Self::Pinned(_)
@@ -255,6 +256,7 @@ impl Encode for Response {
             11 => Encode::decode_from(reader, what).map(Self::Clock),
             12 => Encode::decode_from(reader, what).map(Self::ClientNames),
             13 => Encode::decode_from(reader, what).map(Self::Turn),
+            14 => Encode::decode_from(reader, what).map(Self::Handed),
             _ => Err(Malformed { what }),
         }
     }

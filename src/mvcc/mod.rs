@@ -171,7 +171,7 @@ pub use self::positions::{PositionCursor, PositionList};
 pub use self::query::{Order, Query, RangePage, RevisionBounds, SortBy};
 pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
-pub use self::record::{Position, Record, RecordFields, RecordPages};
+pub use self::record::{MAX_PINNED_JOB_BYTES, Position, Record, RecordFields, RecordPages};
 pub use self::reserved_keys::{
     ERROR_PART, QUEUE_KIND, RESERVED_MARKER, RESULT_PART, ReservedKeys, SCHEDULE_KIND, VALUE_PART,
     reserved_prefix_len,

@@ -43,7 +43,7 @@ pub type Position = (Revision, u32);
 const MAX_PINNED_VALUE_BYTES: usize = 64;
 
 /// The same limit for the records of jobs, which can contain an ordering key.
-const MAX_PINNED_JOB_BYTES: usize = 512;
+pub const MAX_PINNED_JOB_BYTES: usize = 512;
 
 /// The bit that is set in a record's first byte if the record is a stub: its value is only on disk.
 const STUB_FLAG: u8 = 0x80;

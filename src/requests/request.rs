@@ -13,10 +13,9 @@ use crate::error::{Error, ErrorKind};
 use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::requests::{LeaseOpened, LeaseOpening, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
+use crate::state_machine::queue::HandedJobs;
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
-use crate::state_machine::{
-    AttributeChanges, COMMAND_HEADER_BYTES, CommandResponse, KeyIdentity, Turn, TurnQuery,
-};
+use crate::state_machine::{AttributeChanges, CommandResponse, KeyIdentity, Turn, TurnQuery};
 
 /// What the store of a new cluster begins with. The default is an empty store at revision 1.
 #[derive(Clone, Debug, Default)]
@@ -122,11 +121,6 @@ impl Request {
         Self::Lookup(Box::new(lookup))
     }
 
-    /// Returns the request for a standing claim. `payload` is encoded as for a write.
-    pub fn standing_claim(payload: BytesMut) -> Self {
-        Self::lookup(Lookup::StandingClaim(payload.freeze().slice(COMMAND_HEADER_BYTES..)))
-    }
-
     /// Returns whether the request changes the store. The change may happen even if no response
     /// arrives.
     pub fn is_write(&self) -> bool {
@@ -212,12 +206,19 @@ pub enum Lookup {
     /// Waits until the queue with this directory (key prefix) has a ready job for the consumer
     /// with this lease.
     AwaitJob(Bytes, LeaseId),
-    /// Like `AwaitJob`, but the member then proposes this claim, and returns its response. It
-    /// responds with `Done` if it leaves the claim to the caller.
+    /// How the worker of a client of the first release waits. The member responds with `Done`, as
+    /// for `AwaitJob`, and also if the claim is spent (`state_machine/queue/claim.rs`).
     ///
-    /// The bytes are a command and its restriction, without a header. The command runs at most once
-    /// (`state_machine/queue/claim.rs`).
+    /// The bytes are a command and its restriction, without a header.
     StandingClaim(Bytes),
+    /// Waits until the worker with `lease` has received jobs after a revision, or its slots have
+    /// changed. A second request for the same worker completes the first with `Done`. From format 2
+    /// on.
+    AwaitHandOver {
+        queue: Bytes,
+        lease: LeaseId,
+        after: Revision,
+    },
 }
 
 impl_encode!(enum Lookup {
@@ -238,6 +239,7 @@ impl_encode!(enum Lookup {
     15: AwaitTurn(query),
     16: AwaitClaimEnd { lease, filter, after },
     17: AwaitKeyTurn { client, call },
+    18: AwaitHandOver { queue, lease, after },
 });
 
 /// The maximum number of leases for which a member looks up client names in one step.
@@ -256,6 +258,7 @@ impl Lookup {
                 | Self::AwaitClaimEnd { .. }
                 | Self::AwaitJob(..)
                 | Self::StandingClaim(_)
+                | Self::AwaitHandOver { .. }
         )
     }
 
@@ -296,6 +299,7 @@ pub enum Response {
     Clock(u64),
     ClientNames(Vec<(LeaseId, String)>),
     Turn(Turn),
+    Handed(Box<HandedJobs>),
 }
 
 impl Response {
@@ -319,6 +323,7 @@ impl KeyValues for Response {
             Self::Values(kvs) => kvs.for_each_kv(visit),
             Self::Keys(response) => response.for_each_kv(visit),
             Self::Chunk(page) => page.for_each_kv(visit),
+            Self::Handed(handed) => handed.jobs.iter_mut().for_each(|job| visit(&mut job.value)),
             _ => {}
         }
     }

@@ -318,11 +318,11 @@ impl Command {
     pub fn format(&self) -> Format {
         match self {
             Self::Job(job) => job.format(),
+            Self::Claim(claim) => claim.format(),
             Self::Txn(txn) => txn.format(),
             Self::WallTime { .. } => Format::SECOND,
             Self::Put(_)
             | Self::Delete(_)
-            | Self::Claim(_)
             | Self::Compact { .. }
             | Self::Announce(_)
             | Self::RaiseFormat { .. }
@@ -631,6 +631,7 @@ pub fn downgrade(payload: &[u8], format: Format) -> Bytes {
     match &mut command {
         Command::Job(job) => job.downgrade(format),
         Command::Txn(txn) => txn.downgrade(format),
+        Command::Claim(claim) if format < Format::SECOND => claim.offer = None,
         _ => {}
     }
     assert!(command.format() <= format, "a caller's command has a form in each format");

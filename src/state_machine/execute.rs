@@ -62,10 +62,15 @@ impl StateMachine {
     ) -> Result<AppliedEntry> {
         let origin = &proposal.origin;
         let respond = |response| Ok(AppliedEntry::new(Some(*origin), response));
+        let written = self.mvcc.written();
+        // Earlier entries affect no hand-over, because a snapshot does not contain this list.
+        self.jobs.take_supplied_queues();
         if let Command::Tick { advance } = command {
             // The leader proposes each tick once, directly to its own log, so ticks need no
             // deduplication.
-            return respond(self.tick(proposal.entry, advance)?);
+            let response = self.tick(proposal.entry, advance)?;
+            self.hand_over_jobs(written);
+            return respond(response);
         }
 
         if !self.state.windows.contains(origin) {
@@ -89,12 +94,17 @@ impl StateMachine {
         }
 
         let previous_revision = self.mvcc.revision();
+        // A time limit begins with a hand-over, so the clock must be current.
+        let may_hand_over = command.needs_current_clock();
         let (client, response) = self.execute_for_client(proposal, command)?;
         debug_assert!(
             self.mvcc.revision().get() <= previous_revision.get() + 1
                 || matches!(response, CommandResponse::Claimed(_)),
             "a proposal other than a claim creates at most one revision"
         );
+        if may_hand_over {
+            self.hand_over_jobs(written);
+        }
         if proposal.restriction.attempt.is_some()
             && !matches!(response, CommandResponse::Repeated(_))
         {
@@ -162,7 +172,7 @@ impl StateMachine {
                 let response = self.change_jobs(self.limits.max_changes, |step| step.run(&job, 0));
                 Ok(CommandResponse::Job(response))
             }
-            Command::Claim(claim) => Ok(match self.run_claim(&claim) {
+            Command::Claim(claim) => Ok(match self.run_claim(origin.node, &claim, restriction) {
                 Ok(response) => CommandResponse::Claimed(Box::new(response)),
                 Err(rejection) => CommandResponse::Rejected(rejection),
             }),

@@ -41,7 +41,8 @@
 //! 1. Entries are applied in the order of their indexes, without gaps. Any other entry is an error.
 //! 2. A proposal is applied at most once, and creates at most one revision. A claim instead creates
 //!    one for each job. A tick advances the clock of the leases: it creates one revision for each
-//!    expired lease that has keys, and one for the jobs whose deadlines have passed.
+//!    expired lease that has keys, and one for the jobs whose deadlines have passed. Each job that
+//!    an entry then hands to a worker has a revision of its own.
 //! 3. A member is permanently bound to one data directory (`members/mod.rs`). A random id, the
 //!    incarnation, identifies the directory. Proposals from another directory under the same member
 //!    id are rejected.

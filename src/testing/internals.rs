@@ -63,9 +63,9 @@ pub use crate::requests::{
 pub use crate::requests::{CallerState, ManagedLease, PendingDeletion, deadline};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, MAX_TTL_MS};
 pub use crate::state_machine::queue::{
-    ClaimCommand, ClaimRef, ClaimResponse, ClaimedJob, JobAck, JobChange, JobCommand, JobEffect,
-    JobEnding, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob, OutcomeRecord, RetryPolicy,
-    StartRecord, VALUE_LOST, WorkerRecord,
+    ClaimCommand, ClaimRef, ClaimResponse, ClaimedJob, FailureRecord, JobAck, JobChange,
+    JobCommand, JobEffect, JobEnding, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob,
+    OutcomeRecord, RetryPolicy, SlotOffer, SlotsRecord, StartRecord, VALUE_LOST, WorkerRecord,
 };
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,

@@ -12,8 +12,8 @@ use quorate::internals::{
     Announcement, Attempt, COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, ClientStamp, Command,
     CommandResponse, Encode, EntryRole, EventFilter, Freshness, KeyAge, KeyIdentity, LinkIdentity,
     LinkStream, Lookup, MAX_WINDOW_BYTES, MemberChange, MemberFrame, MemberMessage, OpCommand,
-    PutCommand, Query, QueuedKeys, Rejection, RelayedWrite, Response, Restriction, Turn, TurnQuery,
-    TxnCommand, whole_frame,
+    PutCommand, Query, QueuedKeys, Rejection, RelayedWrite, Response, Restriction, SlotOffer, Turn,
+    TurnQuery, TxnCommand, whole_frame,
 };
 use quorate::{
     Access, ClusterId, ErrorKind, FormatRange, Index, KeyRange, Lane, LeaseId, Revision,
@@ -205,9 +205,9 @@ fn leave(claim: ClaimCommand, trailer: &Restriction) -> ClientFrame {
     lookup(id, &Lookup::StandingClaim(payload.freeze().slice(COMMAND_HEADER_BYTES..)))
 }
 
-/// JOB-25
+/// JOB-25, JOB-33
 #[test]
-fn a_standing_claim_has_only_the_rights_of_its_client() {
+fn a_worker_has_only_the_rights_of_its_client() {
     let cluster = open(1);
     let [own, foreign] = ["worker", "other"].map(|name| {
         cluster.connect(&[0], name, Access::all()).grant(TIMEOUT * 9).wait().unwrap().id
@@ -221,8 +221,18 @@ fn a_standing_claim_has_only_the_rights_of_its_client() {
     assert_eq!(response(elsewhere).unwrap_err().kind(), ErrorKind::PermissionDenied);
     let repeatable = ClaimCommand { is_standing: false, ..standing_claim("own/", own, 2) };
     assert!(response(forger.request(&leave(repeatable, &plain))).unwrap_err().is_invalid());
-    let stolen = forger.request(&leave(standing_claim("own/", foreign, 3), &plain));
+    let origin = forger.open_origin();
+    let offer = SlotOffer { slots: 1, capacity: 1, accepts_hand_over: true, returned: None };
+    let offer = |lease| {
+        let claim = standing_claim("own/", lease, 3);
+        Command::Claim(ClaimCommand { is_standing: false, offer: Some(offer.clone()), ..claim })
+    };
+    let stolen = forger.write(origin, &offer(foreign), &plain);
     assert_eq!(rejection(stolen), Rejection::LeaseNotFound(foreign));
+    let queue_of_other = queue_directory("other/");
+    let wait = Lookup::AwaitHandOver { queue: queue_of_other, lease: own, after: Revision::new(0) };
+    let elsewhere = forger.request(&lookup(3, &wait));
+    assert_eq!(response(elsewhere).unwrap_err().kind(), ErrorKind::PermissionDenied);
     // This would spend all tags of the other worker.
     let unclaim = Command::Job(standing_claim("own/", foreign, u64::MAX).unclaim());
     let origin = forger.open_origin();
@@ -232,28 +242,23 @@ fn a_standing_claim_has_only_the_rights_of_its_client() {
     );
     let fence = KeyIdentity { key: "secret".into(), create_revision: Revision::new(2), lease: own };
     let fenced = Restriction { fences: vec![fence], ..Restriction::default() };
-    let guess = forger.request(&leave(standing_claim("own/", own, 4), &fenced));
+    let guess = forger.write(origin, &offer(own), &fenced);
     assert_eq!(response(guess).unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(queue.counts().wait().unwrap().ready, 1);
 }
 
-/// JOB-32
+/// JOB-33: This is how the worker of a client of the first release waits.
 #[test]
-fn a_standing_claim_runs_once_through_two_members() {
-    let cluster = open(3);
+fn a_standing_claim_wakes_its_worker_and_claims_nothing() {
+    let cluster = open(1);
     let store = cluster.connect(&[0], "worker", Access::all());
     let lease = store.grant(TIMEOUT * 9).wait().unwrap().id;
     let queue = store.scoped("own/").queue("q");
-    for _ in 0..2 {
-        queue.enqueue("").wait().unwrap();
-    }
+    queue.enqueue("").wait().unwrap();
     let frame = leave(standing_claim("own/", lease, 1), &Restriction::default());
-    let [_, second] = [0, 1].map(|member| {
-        cluster.store_at(member).get("k").wait().unwrap();
-        Forger::connect(&cluster.at(member).client_server(), "worker").request(&frame)
-    });
-    assert_eq!(rejection(second), Rejection::ClaimSpent);
-    assert_eq!(queue.counts().wait().unwrap().claimed, 1);
+    let woken = Forger::connect(&cluster.at(0).client_server(), "worker").request(&frame);
+    assert!(matches!(response(woken), Ok(Response::Done)));
+    assert_eq!(queue.counts().wait().unwrap().ready, 1);
 }
 
 /// REC-50

@@ -220,8 +220,8 @@ coverage! {
         ClaimUndelivered = "a claim that no consumer has received is released";
         JobsBatched = "one command claims several jobs";
         AckBatched = "one command acknowledges a job and claims another";
-        JobHandedOver = "a standing claim takes a job";
-        StandingClaimDeclined = "a standing claim leaves a ready job to its worker";
+        JobHandedOver = "the entry that makes a job ready hands it to a worker";
+        JobReserved = "a member reserves the next job for a caller of claim";
         ClaimTimedOut = "a claim reaches its time limit";
         ClaimExpired = "a claim ends with an expired session";
         ClaimCancelled = "a claimed job is cancelled";
@@ -242,7 +242,6 @@ coverage! {
     }
     Remote {
         ConnectionFull = "the buffer of a connection is full";
-        StandingClaimRelayed = "a member proposes the standing claim of a client";
         StampRepeated = "a repeated write of a client is not applied again";
         StampSuperseded = "an abandoned write of a client is not applied";
         OriginEvicted = "a client writes with an evicted origin";

@@ -3,6 +3,7 @@
 //! The scripts in `tests/scripts/cluster` contain the scenarios that concern only the members,
 //! and `scenarios/members.rs` contains the scenarios in which the members change.
 
+mod assignments;
 mod blocking_calls;
 mod bursts;
 mod bystanders;

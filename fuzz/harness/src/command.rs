@@ -21,8 +21,8 @@ use quorate::internals::{
     Command, ConfState, Entry, EntryKind, ExtendedPutCommand, Incarnation, InviteCommand, JobAck,
     JobChange, JobCommand, KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits,
     MemberChange, MemberRejection, NewJob, OpCommand, Origin, PutCommand, QueuedKeys, RangeSet,
-    Restriction, RetryPolicy, StateMachine, WorkerRecord, decode_proposal, decode_request, reload,
-    set_origin,
+    Restriction, RetryPolicy, SlotOffer, StateMachine, WorkerRecord, decode_proposal,
+    decode_request, reload, set_origin,
 };
 use quorate::{FormatRange, Index, LeaseId, NodeId, Revision};
 
@@ -425,6 +425,7 @@ fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
         }
         4 => JobChange::Cancel { id },
         5 => JobChange::Retry { id },
+        6 if id.is_empty() => JobChange::ReserveNext,
         6 => JobChange::Clear,
         12 => JobChange::SetPaused(draw.input.flag()),
         13 => {
@@ -468,10 +469,29 @@ pub(crate) fn claim_command(draw: &mut StepDecoder<'_, '_>) -> ClaimCommand {
     let max_jobs = [1, 2, 256, usize::from(is_standing)][usize::from(bits >> 3) % 4];
     let max_bytes = (bits & 32 != 0).then_some(usize::from(bits));
     let ack_count = if is_standing { 0 } else { bits >> 6 };
-    let acks = (0..ack_count)
+    let acks: Vec<_> = (0..ack_count)
         .map(|_| JobAck { id: job_id(draw.input), token: Revision::new(draw.input.number()) })
         .collect();
-    ClaimCommand { queue, lease, tag, time_limit, policy, acks, max_jobs, max_bytes, is_standing }
+    // The dead letter's TTL also selects the offer, so that each stored input keeps its length.
+    let slots = u16::try_from(policy.dead_letter_ttl).expect("it is one byte");
+    let offer = (!is_standing && slots % 2 == 1).then(|| SlotOffer {
+        slots: slots >> 6,
+        capacity: (slots >> 4) % 4,
+        accepts_hand_over: slots & 2 == 0,
+        returned: acks.last().filter(|_| slots & 4 != 0).cloned(),
+    });
+    ClaimCommand {
+        queue,
+        lease,
+        tag,
+        time_limit,
+        policy,
+        acks,
+        max_jobs,
+        max_bytes,
+        is_standing,
+        offer,
+    }
 }
 
 fn job_id(input: &mut CaseReader<'_>) -> Bytes {

@@ -145,6 +145,7 @@ fn describe_job(command: &JobCommand) -> String {
         JobChange::Unclaim { lease, .. } => format!("release the jobs of a claim of lease {lease}"),
         JobChange::Cancel { id } => format!("cancel job {}", quote(id)),
         JobChange::Retry { id } => format!("retry job {}", quote(id)),
+        JobChange::ReserveNext => "reserve the next job".to_owned(),
         JobChange::Clear => "delete jobs".to_owned(),
         JobChange::ClearOutcomes { receipts } => format!("delete {} outcomes", receipts.len()),
         JobChange::SetPaused(true) => "pause claims".to_owned(),

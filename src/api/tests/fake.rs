@@ -26,8 +26,8 @@ use crate::requests::{
 };
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, Command, CommandResponse, Genesis, LeaseKeys, Member, Origin,
-    QueueSummary, Rejection, StateMachine, Turn, decode_standing_claim, set_origin,
+    Command, CommandResponse, Genesis, LeaseKeys, Member, Origin, QueueSummary, Rejection,
+    StateMachine, Turn, set_origin,
 };
 
 pub const MEMBER: NodeId = NodeId::new(7);
@@ -105,8 +105,7 @@ struct FakeNodeState {
 }
 
 struct FakeWaiter {
-    queue: Bytes,
-    standing_claim: Option<Bytes>,
+    lookup: Lookup,
     response: ResponseSender,
 }
 
@@ -349,19 +348,12 @@ impl FakeNodeState {
         if let Request::Lookup(lookup) = &request
             && lookup.waits()
         {
-            let (queue, standing_claim) = match (**lookup).clone() {
-                Lookup::AwaitTurn(query) => {
-                    self.turn_waiters.add(query, response);
-                    self.resolve_turns();
-                    return;
-                }
-                Lookup::AwaitJob(queue, _) => (queue, None),
-                Lookup::StandingClaim(body) => {
-                    (decode_standing_claim(body.clone()).unwrap().0.queue, Some(body))
-                }
-                other => panic!("`submit` does not accept {other:?}"),
-            };
-            self.job_waiters.push(FakeWaiter { queue, standing_claim, response });
+            if let Lookup::AwaitTurn(query) = (**lookup).clone() {
+                self.turn_waiters.add(query, response);
+                self.resolve_turns();
+                return;
+            }
+            self.job_waiters.push(FakeWaiter { lookup: (**lookup).clone(), response });
             self.wake_job_waiters();
             return;
         }
@@ -509,20 +501,27 @@ impl FakeNodeState {
     }
 
     fn wake_job_waiters(&mut self) {
-        self.job_waiters.retain(|waiter| !waiter.response.is_closed());
-        loop {
-            let has_job =
-                |waiter: &FakeWaiter| self.machine.jobs().claimable_count(&waiter.queue) > 0;
-            let Some(at) = self.job_waiters.iter().position(has_job) else { return };
-            let FakeWaiter { standing_claim, response, .. } = self.job_waiters.remove(at);
-            let Some(body) = standing_claim else {
-                self.responses.push((response, Ok(Response::Done)));
-                continue;
+        let jobs = self.machine.jobs();
+        let now = self.machine.leases().clock().now;
+        for FakeWaiter { lookup, response } in std::mem::take(&mut self.job_waiters) {
+            let result = match &lookup {
+                _ if response.is_closed() => continue,
+                Lookup::AwaitJob(queue, lease) if jobs.has_slots(queue, *lease) => {
+                    jobs.has_job_for(now, queue, *lease).then_some(Response::Done)
+                }
+                Lookup::AwaitJob(queue, _) => {
+                    (jobs.claimable_count(queue) > 0).then_some(Response::Done)
+                }
+                Lookup::AwaitHandOver { queue, lease, after } => {
+                    let handed = self.machine.handed_jobs(queue, *lease, *after);
+                    handed.map(|handed| Response::Handed(Box::new(handed)))
+                }
+                other => panic!("`submit` does not accept {other:?}"),
             };
-            let mut payload = BytesMut::zeroed(COMMAND_HEADER_BYTES);
-            payload.extend_from_slice(&body);
-            let (write, _) = Submission::new(Request::Write(payload), DEFAULT_TIMEOUT);
-            self.respond(Submission { response, ..write });
+            match result {
+                Some(result) => self.responses.push((response, Ok(result))),
+                None => self.job_waiters.push(FakeWaiter { lookup, response }),
+            }
         }
     }
 }
@@ -551,7 +550,7 @@ fn describe(request: &Request) -> String {
             Lookup::AwaitJob(..) | Lookup::Clock => format!("{lookup:?}"),
             Lookup::Turn(_) => "turn".to_owned(),
             Lookup::AwaitTurn(_) => "wait for the turn".to_owned(),
-            Lookup::StandingClaim(_) => "standing claim".to_owned(),
+            Lookup::AwaitHandOver { .. } => "wait for a hand-over".to_owned(),
             Lookup::Hash(_) => "pin".to_owned(),
             other => panic!("`submit` does not accept {other:?}"),
         },

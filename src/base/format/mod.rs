@@ -51,7 +51,7 @@ impl Format {
     /// Format 1.
     pub const FIRST: Self = Self(1);
 
-    /// Format 2, in which a job keeps its start time.
+    /// Format 2, in which a job keeps its start time, and workers offer their slots.
     pub(crate) const SECOND: Self = Self(2);
 
     /// The format of this release.

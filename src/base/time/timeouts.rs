@@ -153,15 +153,6 @@ pub const STABLE_QUORUM: Factor = ratio(1, 2);
 pub const OUTAGE_GRACE: Factor = ONE.times(6);
 /// The interval between the checks of the queues for which consumers wait.
 pub const JOB_CHECK: Factor = ratio(1, 10);
-/// After a job has stayed first for a whole check, no worker of its queue yields for this time. The
-/// lagging worker may be dead, and stays registered until its session expires.
-pub const NO_YIELDING: Factor = ONE.times(30);
-/// A worker leaves a retry to other workers until one job has stayed first for this time. It covers
-/// the two commits that the last attempt of a job needs.
-pub const RETRY_WAIT: Factor = ONE.times(1);
-/// A failing worker leaves the last attempt of a job to busy workers, until that job has stayed
-/// first for this time.
-pub const LAST_ATTEMPT_WAIT: Factor = ONE.times(60);
 
 // ---- a client
 
@@ -206,8 +197,8 @@ pub const RECONFIRM: Factor = ratio(1, 4);
 pub const LINK_POLL: Factor = ratio(1, 2);
 /// A client that is reported as gone keeps its tied leases if it reconnects within this time.
 pub const CRASH_GRACE: Factor = ratio(1, 3);
-/// A client loses its standing claims after this time without a ping.
-pub const STANDING_CLAIM: Factor = ONE.times(2);
+/// The workers of a client receive no hand-over after this time without a ping.
+pub const SILENT_WORKER: Factor = ONE.times(2);
 /// A client may hold up a large frame for this time while other links wait.
 pub const HOLD_UP: Factor = ONE.times(2);
 /// A link keeps a pin for this time after a chunk.
@@ -282,7 +273,7 @@ const _: () = {
     assert!(LONG_WELCOME_WAIT.plus(REJOIN).is_below(OUTAGE_GRACE));
     // Both ends of a working link hear from each other in time.
     assert!(PING.is_below(PONG_WAIT) && EXTRA_PONG.plus(LINK_POLL).is_below(PONG_WAIT));
-    assert!(PING.is_below(STANDING_CLAIM));
+    assert!(PING.is_below(SILENT_WORKER));
     // A member with a quorum is confirmed before its clients leave.
     assert!(RECONFIRM.is_below(FAST_UNCONFIRMED));
     // A client tries another member before it blames the cluster.

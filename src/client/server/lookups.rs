@@ -17,7 +17,7 @@ use crate::requests::{LeaseInfo, LeaseState};
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::check_directory;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
-use crate::state_machine::{LeaseKeys, queue_directory};
+use crate::state_machine::{Command, LeaseKeys, decode_standing_claim, queue_directory};
 
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
@@ -74,7 +74,14 @@ impl ServedClient {
                 let lookup = Lookup::AwaitClaimEnd { lease, filter, after };
                 self.store.start(Request::lookup(lookup), timeout)?.await
             }
-            Lookup::StandingClaim(claim) => Box::pin(self.relay_standing_claim(claim)).await,
+            Lookup::StandingClaim(ref body) => {
+                let (claim, _) = decode_standing_claim(body.clone())?;
+                self.store.scope().check_command(&Command::Claim(claim))?;
+                self.store.start(Request::lookup(lookup), timeout)?.await
+            }
+            Lookup::AwaitHandOver { queue, lease, after } => {
+                Box::pin(self.await_hand_over(queue, lease, after)).await
+            }
             // Box the future for these rare lookups. It is large, and would otherwise enlarge the
             // future of every read.
             other => Box::pin(self.scan_turn.run(self.inspect(other, timeout))).await,

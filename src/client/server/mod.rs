@@ -3,6 +3,7 @@
 mod connected;
 mod frame_pool;
 mod greeting;
+mod hand_overs;
 mod link;
 mod lookups;
 mod presence;
@@ -194,7 +195,7 @@ impl ClientServer {
             name,
             server: Arc::clone(&self.shared),
             scan_turn: tasks::ScanTurn::default(),
-            standing_claims: Arc::default(),
+            hand_overs: Arc::default(),
             ponged_at: Mutex::new(now),
             pins: Mutex::default(),
             large_request: Reservation::new(&self.shared.request_pool, &changed, now),
@@ -230,8 +231,8 @@ struct ServedClient {
     store: Store,
     server: Arc<ClientServerShared>,
     scan_turn: tasks::ScanTurn,
-    /// Each standing claim that the node holds for this client has a clone, which counts them.
-    standing_claims: Arc<()>,
+    /// Each wait of this client for a hand-over has a clone, which counts them.
+    hand_overs: Arc<()>,
     /// When the last pong was sent, which shows that the client was running.
     ponged_at: Mutex<Instant>,
     presence: Mutex<LinkPresence>,

@@ -5,34 +5,24 @@
 //! members (`state_machine/restriction.rs`).
 
 use std::future::poll_fn;
-use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::select;
 
 use super::lookups::{check_pages, limit_pages};
 use super::{ServedClient, log_administration};
 use crate::api::Store;
 use crate::api::call::{MethodCall, PlainMethod, Steps};
 use crate::api::kv::encode_relayed;
-use crate::api::retry::pause;
 use crate::api::txn::complete_reads;
 use crate::base::codec::checksum;
-use crate::base::ids::{Index, LeaseId};
-use crate::base::time::timeouts;
+use crate::base::ids::LeaseId;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{HolderId, Lookup, Request, Response, response_lost};
+use crate::requests::{HolderId, Request, response_lost};
 use crate::state_machine::{
     ClientStamp, Command, CommandResponse, KeyIdentity, Rejection, decode_request,
-    decode_standing_claim,
 };
-
-/// The maximum number of standing claims of a link. It bounds the responses for a client that does
-/// not read. Further workers are only woken, and then send their claims.
-const MAX_STANDING_CLAIMS: usize = 128;
 
 type WriteCall = MethodCall<PlainMethod<CommandResponse, true>>;
 
@@ -149,48 +139,8 @@ impl ServedClient {
         Ok(response)
     }
 
-    /// Leaves a standing claim with the node, after the same checks as for any write of the client.
-    pub(super) async fn relay_standing_claim(&self, body: Bytes) -> Result<Response> {
-        let (claim, mut restriction) = decode_standing_claim(body)?;
-        let wake_up = Lookup::AwaitJob(claim.queue.clone(), claim.lease);
-        // The stamp only gives the claim the rights of the client. No dedup window reads it.
-        restriction.client = Some(ClientStamp {
-            name: self.name.clone(),
-            owns_all_leases: self.owns_all_leases,
-            origin: Index::default(),
-            sequence: 0,
-            watermark: 0,
-            address: Bytes::new(),
-        });
-        let payload = encode_relayed(&self.store, &Command::Claim(claim), restriction)?;
-        let timeout = self.store.backend_limits().retry_timeout();
-        if Arc::strong_count(&self.standing_claims) > MAX_STANDING_CLAIMS {
-            return self.store.submit(Request::lookup(wake_up), timeout).await;
-        }
-        let _counted = Arc::clone(&self.standing_claims);
-        let claim = pin!(self.store.submit(Request::standing_claim(payload), timeout));
-        let silence = pin!(self.decline_when_silent());
-        let (response, _) = select(claim, silence).await.factor_first();
-        match response? {
-            Response::Applied(response) => check_proposer(response).map(Response::Applied),
-            declined => Ok(declined),
-        }
-    }
-
-    /// Returns `Done` when the client is silent, so that it receives no more jobs.
-    async fn decline_when_silent(&self) -> Result<Response> {
-        let limit = timeouts::STANDING_CLAIM.of(self.store.backend_limits().election_timeout);
-        loop {
-            let silence = self.store.now().since(self.ponged_at());
-            if silence >= limit {
-                return Ok(Response::Done);
-            }
-            pause(&self.store, limit - silence).await?;
-        }
-    }
-
     /// Returns whether a client with this name has granted `lease`.
-    fn has_granted(&self, lease: LeaseId) -> bool {
+    pub(super) fn has_granted(&self, lease: LeaseId) -> bool {
         let local = self.server.backend.local().expect("a node serves clients");
         local.clients_of(&[lease]).values().any(|name| *name == self.name)
     }

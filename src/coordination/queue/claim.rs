@@ -123,7 +123,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// Claims the first ready job that can be decoded, or returns `None` if there is none.
     async fn claim_first(&self, consumer: &Consumer) -> Result<Option<Job<T>>> {
         loop {
-            let mut batch = consumer.claim(Vec::new(), 1).await?;
+            let mut batch = consumer.claim(Vec::new(), 1, None).await?;
             if let Some(job) = batch.jobs.pop().and_then(|job| job.decode(self)) {
                 job.claim.hold_for_caller().inspect_err(|_| job.claim.release_in_background())?;
                 return Ok(Some(job));

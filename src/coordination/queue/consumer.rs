@@ -18,12 +18,12 @@ use crate::api::call::{
 };
 use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
-use crate::base::ids::LeaseId;
+use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::error::{Result, WriteOutcome};
 use crate::requests::{Lookup, Request, Response};
-use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck};
-use crate::state_machine::{Command, CommandResponse, Rejection};
+use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck, SlotOffer};
+use crate::state_machine::{Command, CommandResponse};
 
 /// Claims the jobs of one queue, and attaches each claim to a session's lease.
 pub(super) struct Consumer {
@@ -37,11 +37,18 @@ pub(super) struct Consumer {
 }
 
 /// A [`ClaimResponse`] whose claims this process holds.
-#[derive(Default)]
 pub(super) struct ReceivedBatch {
     pub(super) acks: Vec<bool>,
     pub(super) jobs: Vec<ReceivedJob>,
     pub(super) ready: usize,
+}
+
+/// [`HandedJobs`](crate::state_machine::queue::HandedJobs) whose claims this process holds.
+pub(super) struct ReceivedHandOver {
+    pub(super) revision: Revision,
+    pub(super) capacity: u16,
+    pub(super) jobs: Vec<ReceivedJob>,
+    pub(super) unread: Vec<JobAck>,
 }
 
 /// A job that is not decoded yet. Dropping it counts as a failed attempt.
@@ -65,7 +72,7 @@ impl Consumer {
         let worker = failure_log.map(|failure_log| {
             let store = &context.store;
             let watch = store.needs_key_monitor().then(|| ClaimWatch::start(store, template.lease));
-            Arc::new(ClaimOwner { failure_log, watch })
+            Arc::new(ClaimOwner::new(failure_log, watch))
         });
         Ok(Self { context, session_ref, template, batch_limit, worker })
     }
@@ -103,10 +110,15 @@ impl Consumer {
     }
 
     /// Acknowledges `acks`, and claims up to `max_jobs` of the jobs that are ready now.
-    pub(super) async fn claim(&self, acks: Vec<JobAck>, max_jobs: usize) -> Result<ReceivedBatch> {
+    pub(super) async fn claim(
+        &self,
+        acks: Vec<JobAck>,
+        max_jobs: usize,
+        offer: Option<SlotOffer>,
+    ) -> Result<ReceivedBatch> {
         let store = &self.context.store;
         let max_bytes = Some(self.batch_limit.lock().bytes());
-        let command = ClaimCommand { acks, max_bytes, ..self.new_command(max_jobs)? };
+        let command = ClaimCommand { acks, max_bytes, offer, ..self.new_command(max_jobs)? };
         // The caller may hang before it has seen the response. A worker's session expires then.
         let _cleanup = store.scope().fence().filter(|_| self.worker.is_none()).map(|outer| {
             let store = store.clone();
@@ -128,41 +140,37 @@ impl Consumer {
         Ok(batch)
     }
 
-    /// Waits until jobs arrive, and lets the member claim up to `max_jobs` of them.
-    ///
-    /// The batch can be without jobs. If its `ready` is above 0, call [`Self::claim`].
-    pub(super) async fn claim_on_arrival(&self, max_jobs: usize) -> Result<ReceivedBatch> {
-        let woken = ReceivedBatch { ready: 1, ..ReceivedBatch::default() };
-        if !self.allows_hand_over() {
-            self.wait_for_job().await?;
-            return Ok(woken);
-        }
-
-        let store = &self.context.store;
-        let command = ClaimCommand { is_standing: true, ..self.new_command(max_jobs)? };
-        let unclaim = Some(Command::Job(command.unclaim()));
-        let request = Request::standing_claim(encode_command(store, &Command::Claim(command))?);
-        // A client leaves the claim with each member that it uses, so only the response of a copy
-        // that has run shows that no other copy has claimed jobs.
-        let mut withdrawal = Withdrawal { store, unclaim };
-        match store.submit(request, store.backend_limits().retry_timeout()).await? {
-            Response::Done
-            | Response::Applied(CommandResponse::Rejected(Rejection::ClaimSpent)) => Ok(woken),
-            response => {
-                let batch = self.receive(CommandResponse::from_response(response)?, max_jobs)?;
-                withdrawal.unclaim = None;
-                Ok(batch)
+    /// Waits until this worker has received jobs after a revision, or its slots have changed.
+    pub(super) async fn wait_for_hand_over(&self, after: Revision) -> Result<ReceivedHandOver> {
+        let ClaimCommand { ref queue, lease, .. } = self.template;
+        loop {
+            let wait = Lookup::AwaitHandOver { queue: queue.clone(), lease, after };
+            match self.context.store.start(Request::lookup(wait), Duration::MAX)?.await? {
+                // A copy of the request from an earlier link has replaced this one.
+                Response::Done => {}
+                Response::Handed(handed) => {
+                    return Ok(ReceivedHandOver {
+                        revision: handed.revision,
+                        capacity: handed.capacity,
+                        jobs: self.hold(handed.jobs)?,
+                        unread: handed.unread,
+                    });
+                }
+                _ => return Err(unexpected_response()),
             }
         }
     }
 
-    /// Returns whether a standing claim can take jobs, and this consumer can release them
-    /// within their time limit if the response is lost.
-    fn allows_hand_over(&self) -> bool {
-        let ClaimCommand { policy, time_limit, .. } = self.template;
+    /// Returns the number of this worker's jobs whose work has a claim.
+    pub(super) fn held_jobs(&self) -> usize {
+        self.worker.as_ref().map_or(0, |worker| worker.held())
+    }
+
+    /// Returns whether a job reaches this worker within its time limit, even if a link fails.
+    pub(super) fn accepts_hand_over(&self) -> bool {
+        let time_limit = self.template.time_limit;
         // A response can be lost unnoticed for almost the TTL, and the time limit runs meanwhile.
-        let is_limit_beyond_ttl = time_limit == 0 || time_limit >= millis(self.session_ref.ttl());
-        is_limit_beyond_ttl && policy.max_attempts > 1
+        time_limit == 0 || time_limit >= millis(self.session_ref.ttl())
     }
 
     fn new_command(&self, max_jobs: usize) -> Result<ClaimCommand> {
@@ -173,7 +181,6 @@ impl Consumer {
         Ok(ClaimCommand { tag: store.unique_tag(), max_jobs, ..self.template.clone() })
     }
 
-    /// Takes over the claims in a response. From then on, each `HeldClaim` ends its own claim.
     fn receive(&self, response: CommandResponse, max_jobs: usize) -> Result<ReceivedBatch> {
         let CommandResponse::Claimed(response) = response else {
             return Err(map_missing_lease(write_error("claim", response)));
@@ -182,6 +189,11 @@ impl Consumer {
         if claimed_jobs.len() > max_jobs {
             return Err(unexpected_response());
         }
+        Ok(ReceivedBatch { acks, jobs: self.hold(claimed_jobs)?, ready })
+    }
+
+    /// Takes over the claims in a response. From then on, each `HeldClaim` ends its own claim.
+    fn hold(&self, claimed_jobs: Vec<ClaimedJob>) -> Result<Vec<ReceivedJob>> {
         let mut jobs = Vec::with_capacity(claimed_jobs.len());
         for claimed in claimed_jobs {
             let session_ref = self.session_ref.clone();
@@ -189,7 +201,7 @@ impl Consumer {
                 HeldClaim::new(&self.context.store, session_ref, &claimed, self.worker.clone())?;
             jobs.push(ReceivedJob { claim: Arc::new(claim), claimed });
         }
-        Ok(ReceivedBatch { acks, jobs, ready })
+        Ok(jobs)
     }
 }
 
@@ -212,22 +224,6 @@ impl ReceivedJob {
         claim.log_failure(&reason);
         claim.fail_in_background(&reason);
         None
-    }
-}
-
-/// Gives up a standing claim when it is dropped, unless `unclaim` was cleared.
-///
-/// The release need not wait for the claim, because it also keeps the claim from running later.
-struct Withdrawal<'a> {
-    store: &'a Store,
-    unclaim: Option<Command>,
-}
-
-impl Drop for Withdrawal<'_> {
-    fn drop(&mut self) {
-        if let Some(unclaim) = self.unclaim.take() {
-            self.store.write_in_background(unclaim);
-        }
     }
 }
 

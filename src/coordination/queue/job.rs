@@ -298,6 +298,8 @@ pub(super) struct HeldClaim {
     /// Whether the claim was added to the watch of its worker.
     is_watched: AtomicBool,
     has_logged: AtomicBool,
+    /// Whether the claim counts in [`ClaimOwner::held`].
+    is_counted: AtomicBool,
     /// The number of pending requests that end the claim.
     ending: AtomicUsize,
     /// Releases the job of a direct call after the loss of an outer fence.
@@ -309,6 +311,18 @@ pub(super) struct ClaimOwner {
     pub(super) failure_log: Arc<FailureLog>,
     /// `None` on a node, where a fence reads its key directly.
     pub(super) watch: Option<ClaimWatch>,
+    /// The number of claims that this process has not begun to end, and whose work has not ended.
+    held: AtomicUsize,
+}
+
+impl ClaimOwner {
+    pub(super) fn new(failure_log: Arc<FailureLog>, watch: Option<ClaimWatch>) -> Self {
+        Self { failure_log, watch, held: AtomicUsize::new(0) }
+    }
+
+    pub(super) fn held(&self) -> usize {
+        self.held.load(Ordering::SeqCst)
+    }
 }
 
 /// A guard that keeps `HeldClaim::ending` incremented while a request to end the claim is pending.
@@ -335,6 +349,9 @@ impl HeldClaim {
         } else {
             Fence::unmonitored(store, session_ref, key, claimed.token)?
         };
+        if let Some(worker) = &worker {
+            worker.held.fetch_add(1, Ordering::SeqCst);
+        }
         Ok(Self {
             fence: Arc::new(fence),
             fenced_store: OnceLock::new(),
@@ -344,6 +361,7 @@ impl HeldClaim {
             worker,
             is_watched: AtomicBool::new(false),
             has_logged: AtomicBool::new(false),
+            is_counted: AtomicBool::new(true),
             ending: AtomicUsize::new(0),
             cleanup: OnceLock::new(),
         })
@@ -438,6 +456,7 @@ impl HeldClaim {
 
     /// Releases the job because its work is dropped, but not before a promised deadline.
     pub(super) fn on_work_dropped(&self) {
+        self.stop_counting();
         if self.has_ended() {
             return;
         }
@@ -489,6 +508,7 @@ impl HeldClaim {
 
     /// Records that this process ends the claim: see [`Fence::begin_leaving`].
     fn begin_leaving(&self) -> Option<KeyDeparture> {
+        self.stop_counting();
         let departure = self.fence.begin_leaving(EndCause::Released);
         if let Some(watch) = self.claim_watch()
             && self.is_watched.load(Ordering::SeqCst)
@@ -496,6 +516,13 @@ impl HeldClaim {
             watch.remove(&self.fence);
         }
         departure
+    }
+
+    fn stop_counting(&self) {
+        let was_counted = self.is_counted.swap(false, Ordering::SeqCst);
+        if let Some(worker) = self.worker.as_ref().filter(|_| was_counted) {
+            worker.held.fetch_sub(1, Ordering::SeqCst);
+        }
     }
 
     /// Records that a write of this process has ended the claim.
@@ -538,6 +565,7 @@ impl Drop for HeldClaim {
 impl PendingEnd {
     pub(super) fn new(claim: &Arc<HeldClaim>) -> Self {
         claim.ending.fetch_add(1, Ordering::SeqCst);
+        claim.stop_counting();
         Self(Arc::clone(claim))
     }
 }

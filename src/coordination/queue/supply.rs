@@ -1,13 +1,16 @@
 //! The supply of a worker: it acknowledges the jobs that are done, and fills the free slots.
 //!
-//! Each response tells how many jobs are still ready. While some are, the acks and the next claims
-//! share a command. Otherwise a standing claim waits at the member. Nothing waits for a batch to
-//! fill: a command has what has accumulated since the previous one.
+//! Each command acknowledges jobs and claims the next ones. Its response tells how many jobs are
+//! still ready. Nothing waits for a batch to fill: a command has what has accumulated since the
+//! previous one.
+//!
+//! From format 2 on, each command also offers the worker's slots, and new jobs arrive without a
+//! command (`state_machine/queue/hand_over.rs`). The member wakes the worker for the other jobs.
 //!
 //! # Invariants
 //!
-//! - The pending requests ask for no more jobs than the worker has free slots.
-//! - At most one standing claim is pending, because a lease records only one spent tag.
+//! - The pending commands ask for no more jobs than the worker has free slots.
+//! - If the cluster may know a lower capacity than the worker has, a command is pending or due.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,29 +20,51 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::consumer::{Consumer, ReceivedBatch, ReceivedJob};
+use super::consumer::{Consumer, ReceivedBatch, ReceivedHandOver, ReceivedJob};
 use super::job::{HeldClaim, PendingEnd};
 use crate::api::retry::{Retry, pause};
+use crate::api::{Store, run_unless};
+use crate::base::format::Format;
+use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::queue::{ClaimRef, JobAck, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES};
+use crate::state_machine::queue::{ClaimRef, JobAck, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES, SlotOffer};
 
-/// The maximum number of commands in flight, besides a standing claim. Several keep the worker, the
-/// link and the disk busy at the same time. Many would let one worker take a whole backlog.
+/// The maximum number of commands in flight. Several keep the worker, the link and the disk busy at
+/// the same time. Many would let one worker take a whole backlog.
 const MAX_COMMANDS: usize = 4;
 
 /// The encoded size of an ack without its id, at most.
 const ACK_BYTES: usize = 12;
 
+/// How often an idle worker checks whether the format has risen.
+const FORMAT_CHECK: Duration = Duration::from_secs(1);
+
 pub(super) struct JobSupply<'a> {
     consumer: &'a Consumer,
+    slots: usize,
     /// The acks that are not sent yet. Their jobs still occupy slots, which bounds their number.
     acks: VecDeque<PendingAck>,
-    /// The pending requests, oldest first.
+    /// The pending commands, oldest first.
     requests: Vec<SupplyRequest<'a>>,
     /// The number of ready jobs that no pending command asks for, as far as the worker knows.
     ready: usize,
+    /// Completes when the worker should claim a job.
+    wake_up: Option<BoxFuture<'a, Result<()>>>,
+    /// `None` in format 1.
+    offer: Option<OfferState<'a>>,
     state: SupplyState<'a>,
     retry: Retry,
+}
+
+#[derive(Default)]
+struct OfferState<'a> {
+    /// The capacity that the cluster has, or will have after the pending commands, if it is known.
+    capacity: Option<usize>,
+    /// The worker has received all hand-overs up to this revision.
+    revision: Revision,
+    next: Option<BoxFuture<'a, Result<ReceivedHandOver>>>,
+    /// The handed jobs whose values the worker lacks. Each command returns one.
+    unread: VecDeque<JobAck>,
 }
 
 /// Whether the worker claims jobs. It sends acks in every state.
@@ -54,13 +79,22 @@ struct SupplyRequest<'a> {
     response: BoxFuture<'a, Result<ReceivedBatch>>,
     acks: Vec<PendingAck>,
     max_jobs: usize,
-    is_standing: bool,
+    returned: Option<JobAck>,
 }
 
 impl<'a> JobSupply<'a> {
-    pub(super) fn new(consumer: &'a Consumer, retry: Retry) -> Self {
-        let state = SupplyState::Claiming;
-        Self { consumer, acks: VecDeque::new(), requests: Vec::new(), ready: 0, state, retry }
+    pub(super) fn new(consumer: &'a Consumer, slots: usize, retry: Retry) -> Self {
+        Self {
+            consumer,
+            slots,
+            acks: VecDeque::new(),
+            requests: Vec::new(),
+            ready: 0,
+            wake_up: None,
+            offer: None,
+            state: SupplyState::Claiming,
+            retry,
+        }
     }
 
     pub(super) fn ack(&mut self, ack: PendingAck) {
@@ -75,6 +109,10 @@ impl<'a> JobSupply<'a> {
     pub(super) fn stop(&mut self) {
         self.state = SupplyState::Stopping;
         self.requests.retain(|request| !request.acks.is_empty());
+        self.wake_up = None;
+        if let Some(offer) = &mut self.offer {
+            offer.capacity = None;
+        }
     }
 
     /// Returns the jobs of the next response. An error ends the worker's tenure.
@@ -97,8 +135,32 @@ impl<'a> JobSupply<'a> {
             let request = self.requests.remove(at);
             return Poll::Ready(match result {
                 Ok(batch) => Ok(self.on_response(request, batch)),
+                Err(error) => {
+                    if let Some(offer) = &mut self.offer {
+                        offer.capacity = None;
+                        offer.unread.extend(request.returned);
+                    }
+                    self.on_error(error).map(|()| Vec::new())
+                }
+            });
+        }
+        if let Some(offer) = &mut self.offer
+            && let Some(result) = poll_once(&mut offer.next, context)
+        {
+            return Poll::Ready(match result {
+                Ok(handed) => {
+                    offer.revision = handed.revision;
+                    offer.capacity = Some(handed.capacity.into());
+                    offer.unread.extend(handed.unread);
+                    Ok(self.accept(handed.jobs))
+                }
                 Err(error) => self.on_error(error).map(|()| Vec::new()),
             });
+        }
+        match poll_once(&mut self.wake_up, context) {
+            Some(Ok(())) => self.ready = self.ready.max(1),
+            Some(Err(error)) => return Poll::Ready(self.on_error(error).map(|()| Vec::new())),
+            None => {}
         }
         Poll::Pending
     }
@@ -113,22 +175,29 @@ impl<'a> JobSupply<'a> {
             ack.complete(was_held);
         }
         self.acks.extend(acks);
-        self.ready = batch.ready.saturating_sub(self.commands().map(|other| other.max_jobs).sum());
+        self.ready = batch.ready.saturating_sub(self.requested_jobs());
+        self.accept(batch.jobs)
+    }
+
+    fn accept(&mut self, jobs: Vec<ReceivedJob>) -> Vec<ReceivedJob> {
         match self.state {
-            SupplyState::Claiming if !batch.jobs.is_empty() => self.retry.reset(),
+            SupplyState::Claiming if !jobs.is_empty() => self.retry.reset(),
             SupplyState::Claiming | SupplyState::Pausing(_) => {}
             SupplyState::Stopping => {
-                batch.jobs.iter().for_each(|job| job.claim.release_in_background());
+                jobs.iter().for_each(|job| job.claim.release_in_background());
                 return Vec::new();
             }
         }
-        batch.jobs
+        jobs
     }
 
     fn on_error(&mut self, error: Error) -> Result<()> {
         match self.state {
             // Leave the other acks to the backend, so that a stop waits for one timeout at most.
-            SupplyState::Stopping => self.acks.clear(),
+            SupplyState::Stopping => {
+                self.acks.clear();
+                self.offer = None;
+            }
             _ if error.kind() == ErrorKind::Lost => return Err(error),
             SupplyState::Pausing(_) => self.retry.check(error)?,
             SupplyState::Claiming => {
@@ -145,30 +214,79 @@ impl<'a> JobSupply<'a> {
     ///
     /// The next call of [`poll_jobs`](Self::poll_jobs) submits them.
     pub(super) fn request(&mut self, idle_slots: usize) -> bool {
-        let store = &self.consumer.context.store;
-        let before = self.requests.len();
-        while self.commands().count() < MAX_COMMANDS {
-            let acks = self.take_acks();
-            // A claim that the backend refuses must not make the acks fail with it.
-            let may_claim = acks.is_empty() || store.check_pending_deletions().is_ok();
-            let max_jobs =
-                if self.ready > 0 && may_claim { self.free_slots(idle_slots) } else { 0 };
-            if acks.is_empty() && max_jobs == 0 {
-                break;
-            }
-            self.ready = self.ready.saturating_sub(max_jobs);
-            let named = acks.iter().map(PendingAck::to_ack).collect();
-            let response = self.consumer.claim(named, max_jobs).boxed();
-            self.requests.push(SupplyRequest { response, acks, max_jobs, is_standing: false });
+        let consumer = self.consumer;
+        let store = &consumer.context.store;
+        if self.offer.is_none() && matches!(self.state, SupplyState::Claiming) && has_offers(store)
+        {
+            self.offer = Some(OfferState::default());
+            self.wake_up = None;
+            self.ready = self.ready.max(1);
+        }
+        let mut has_requests = false;
+        while self.requests.len() < MAX_COMMANDS
+            && let Some(request) = self.next_command(idle_slots)
+        {
+            self.requests.push(request);
+            has_requests = true;
         }
 
-        let max_jobs = self.free_slots(idle_slots);
-        if max_jobs > 0 && self.ready == 0 && self.requested_jobs() == 0 {
-            let response = self.consumer.claim_on_arrival(max_jobs).boxed();
-            let acks = Vec::new();
-            self.requests.push(SupplyRequest { response, acks, max_jobs, is_standing: true });
+        if let Some(offer) = self.offer.as_mut().filter(|offer| offer.next.is_none())
+            && !matches!(self.state, SupplyState::Pausing(_))
+        {
+            offer.next = Some(consumer.wait_for_hand_over(offer.revision).boxed());
+            has_requests = true;
         }
-        self.requests.len() > before
+        let is_idle = self.ready == 0 && self.requested_jobs() == 0;
+        if is_idle && self.wake_up.is_none() && self.free_slots(idle_slots) > 0 {
+            self.wake_up = Some(match self.offer {
+                Some(_) => consumer.wait_for_job().boxed(),
+                None => run_unless(format_rise(store), consumer.wait_for_job())
+                    .map(|woken| woken.unwrap_or_else(|risen| risen))
+                    .boxed(),
+            });
+            has_requests = true;
+        }
+        has_requests
+    }
+
+    /// Creates the next command, if one is due.
+    fn next_command(&mut self, idle_slots: usize) -> Option<SupplyRequest<'a>> {
+        let acks = self.take_acks();
+        let is_pausing = matches!(self.state, SupplyState::Pausing(_));
+        let is_stopping = matches!(self.state, SupplyState::Stopping);
+        let slots = if is_stopping { 0 } else { self.slots };
+        let capacity = (idle_slots + self.consumer.held_jobs()).min(slots);
+        // After an error, only acks are due until the pause has ended.
+        let due_offer = self.offer.as_mut().filter(|_| !is_pausing);
+        let is_outdated = due_offer
+            .as_ref()
+            .is_some_and(|offer| offer.capacity.is_none_or(|known| known < capacity));
+        let returned = due_offer.and_then(|offer| offer.unread.pop_front());
+
+        // An ack can unblock the next job of its ordering key, so it claims even if none is ready.
+        let is_ready = self.ready > 0 || is_outdated || returned.is_some();
+        let wanted = if is_ready { usize::MAX } else { acks.len() };
+        // A claim that the backend refuses must not make the acks fail with it.
+        let store = &self.consumer.context.store;
+        let may_claim = acks.is_empty() || store.check_pending_deletions().is_ok();
+        let max_jobs = if may_claim { self.free_slots(idle_slots).min(wanted) } else { 0 };
+        if acks.is_empty() && max_jobs == 0 && !is_outdated && returned.is_none() {
+            return None;
+        }
+
+        self.ready = self.ready.saturating_sub(max_jobs);
+        if let Some(offer) = &mut self.offer {
+            offer.capacity = Some(capacity);
+        }
+        let offer = self.offer.is_some().then(|| SlotOffer {
+            slots: slots.try_into().expect("the worker has checked its concurrency"),
+            capacity: capacity.try_into().expect("it is at most the concurrency"),
+            accepts_hand_over: self.consumer.accepts_hand_over(),
+            returned: returned.clone(),
+        });
+        let named = acks.iter().map(PendingAck::to_ack).collect();
+        let response = self.consumer.claim(named, max_jobs, offer).boxed();
+        Some(SupplyRequest { response, acks, max_jobs, returned })
     }
 
     /// Returns how many jobs the next request may claim.
@@ -181,10 +299,6 @@ impl<'a> JobSupply<'a> {
 
     fn requested_jobs(&self) -> usize {
         self.requests.iter().map(|request| request.max_jobs).sum()
-    }
-
-    fn commands(&self) -> impl Iterator<Item = &SupplyRequest<'a>> {
-        self.requests.iter().filter(|request| !request.is_standing)
     }
 
     /// Removes and returns the acks for the next command.
@@ -202,6 +316,25 @@ impl<'a> JobSupply<'a> {
         }
         acks
     }
+}
+
+fn has_offers(store: &Store) -> bool {
+    store.info().format >= Format::SECOND
+}
+
+/// Waits until the cluster accepts offers.
+async fn format_rise(store: &Store) -> Result<()> {
+    while !has_offers(store) {
+        pause(store, FORMAT_CHECK).await?;
+    }
+    Ok(())
+}
+
+/// Polls the future in `slot`. If it is complete, removes it and returns its result.
+fn poll_once<T>(slot: &mut Option<BoxFuture<'_, T>>, context: &mut Context<'_>) -> Option<T> {
+    let Poll::Ready(result) = slot.as_mut()?.poll_unpin(context) else { return None };
+    *slot = None;
+    Some(result)
 }
 
 /// A job whose work has succeeded. If its command fails or is dropped, the backend acknowledges the

@@ -53,7 +53,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     ///
     /// Each job runs a clone of `work`. All jobs run in the task of the worker, which needs no
     /// async runtime. So work that blocks its thread holds up the other jobs of this worker while
-    /// their time limits run. That includes one batch that arrives for its idle slots meanwhile.
+    /// their time limits run. That includes the jobs that arrive for its idle slots meanwhile.
     /// Such work also cannot be dropped: use [`work_blocking`](Self::work_blocking).
     ///
     /// Each attempt runs in the `tracing` span `job`, at the level `info`, with the fields `queue`,
@@ -234,7 +234,8 @@ impl<T: ?Sized> Worker<T> {
         new_work: impl Fn() -> F,
     ) -> Result<()> {
         let Self { queue, tenure, .. } = self;
-        let mut supply = JobSupply::new(consumer, tenure.monitor().retry());
+        let mut supply =
+            JobSupply::new(consumer, self.settings.concurrency, tenure.monitor().retry());
         let mut running = FuturesUnordered::new();
         let mut stopped = pin!(tenure.stop.raised().fuse());
         let mut overdue = Box::pin(tenure.overdue().fuse());
@@ -253,6 +254,11 @@ impl<T: ?Sized> Worker<T> {
                     tenure.fail(error).map(|()| Vec::new())
                 })?;
                 for job in received {
+                    // A hand-over can cross the end of a claim whose work still runs.
+                    if self.idle_slots(running.len()) == 0 {
+                        job.claim.release_in_background();
+                        continue;
+                    }
                     job.claim.fence.set_stop(StopSource::Loop(tenure.stop.clone()));
                     let Some(job) = job.decode(queue) else { continue };
                     running.push(self.run_job(UnstartedJob::new(job), new_work()));

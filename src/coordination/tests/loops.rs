@@ -491,7 +491,8 @@ fn a_worker_that_must_end_gives_its_running_work_the_grace_period() {
         signals.set(signals.get() + u32::from(!job.is_lost()));
         pending::<Result<()>>().await
     });
-    let mut worker = worker.concurrency(2);
+    // A last attempt is not handed over, so the worker must send a request for it.
+    let mut worker = worker.concurrency(2).max_attempts(1);
     let mut shards = store.shards("s", 2).run("one", async |shard| {
         shard.stopping().await;
         signals.set(signals.get() + u32::from(!shard.is_lost()));
@@ -499,7 +500,7 @@ fn a_worker_that_must_end_gives_its_running_work_the_grace_period() {
     });
     assert!(settle(&node, &mut worker).is_none() && settle(&node, &mut shards).is_none());
 
-    // The delay makes the standing claim run only when requests fail.
+    // The delay makes the claim run only when requests fail.
     queue.enqueue("").delay(Duration::from_millis(1)).wait().unwrap();
     store.delete(&b"\xffquorate/shards/s/owners/0"[..]).wait().unwrap();
     node.set_response(FakeResponse::Fail(ErrorKind::PermissionDenied));

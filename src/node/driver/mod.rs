@@ -28,6 +28,7 @@ mod disk_io;
 mod event_loop;
 mod fair_queue;
 mod flood_pause;
+mod hand_overs;
 mod holder_reports;
 mod job_reports;
 mod job_waiters;

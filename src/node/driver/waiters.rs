@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::claim_waiters::ClaimWaiters;
 use super::event_loop::{Responses, unknown_lookup_error};
-use super::job_waiters::{JobWaiter, JobWaiters, StandingClaim};
+use super::hand_overs::HandOverWaiters;
+use super::job_waiters::{JobWaiter, JobWaiters};
 use super::mailbox::{Mailbox, PendingRequest};
 use crate::base::time::{Instant, timeouts};
 use crate::cluster::lifecycle::Core;
@@ -40,7 +41,8 @@ pub(super) struct Waiters {
     /// The calls of `transact` that have lost. The driver shows them each new write.
     pub(super) key_queues: KeyQueues,
     claims: ClaimWaiters,
-    /// The consumers that wait for a job. The driver passes their standing claims to the core.
+    hand_overs: HandOverWaiters,
+    /// The consumers that wait for a job. The driver passes their reservations to the core.
     pub(super) jobs: JobWaiters,
 }
 
@@ -100,15 +102,11 @@ impl Waiters {
         machine: &StateMachine,
         responses: &mut Responses,
     ) {
-        let PendingRequest { request, response, share, timeout, .. } = pending;
+        let PendingRequest { request, response, .. } = pending;
         let Request::Lookup(lookup) = request else { unreachable!("not a lookup: {request:?}") };
         let mut wait_for_job = |queue: &[u8], waiter: JobWaiter| {
-            if self.jobs.has_job_for(queue, &waiter, machine) {
-                self.jobs.wake(queue, waiter, machine);
-            } else if let Err(error) = self.jobs.check_room() {
-                responses.end_wait(waiter.into_response(), Response::Failed(error));
-            } else {
-                self.jobs.add(queue, waiter);
+            if let Err((waiter, error)) = self.jobs.add(queue, waiter, machine) {
+                responses.end_wait(waiter, Response::Failed(error));
             }
         };
         match *lookup {
@@ -123,13 +121,17 @@ impl Waiters {
                 }
             }
             Lookup::AwaitJob(queue, lease) => {
-                wait_for_job(&queue, JobWaiter::Plain { lease, response });
+                wait_for_job(&queue, JobWaiter { lease, tag: None, response });
             }
-            Lookup::StandingClaim(body) => match decode_standing_claim(body.clone()) {
-                Ok((command, _)) => {
-                    let queue = command.queue.clone();
-                    let claim = StandingClaim { command, body, share, timeout, response };
-                    wait_for_job(&queue, JobWaiter::Standing(Box::new(claim)));
+            Lookup::AwaitHandOver { queue, lease, after } => {
+                if let Some(earlier) = self.hand_overs.add((queue, lease), after, response) {
+                    responses.end_wait(earlier, Response::Done);
+                }
+            }
+            Lookup::StandingClaim(body) => match decode_standing_claim(body) {
+                Ok((claim, _)) => {
+                    let tag = Some(claim.tag);
+                    wait_for_job(&claim.queue, JobWaiter { lease: claim.lease, tag, response });
                 }
                 Err(error) => responses.end_wait(response, Response::Failed(error)),
             },
@@ -166,10 +168,18 @@ impl Waiters {
         }
 
         self.turns.on_changes(core.take_changed_entries());
-        // A diverged state must grant no lock. Its waiters are examined when it is replaced.
+        let changed = core.jobs_mut().take_changed_workers();
+        for (queue, _) in changed.iter().flatten() {
+            self.jobs.on_worker_change(queue, core.machine());
+        }
+        self.hand_overs.on_changes(changed);
+        // A diverged state must grant no lock or job. Its waiters are examined when it is replaced.
         if core.watch_hub().check_not_diverged().is_ok() {
             self.turns.resolve(core.machine(), |waiter, turn| {
                 responses.end_wait(waiter, turn);
+            });
+            self.hand_overs.resolve(core.machine(), |waiter, jobs| {
+                responses.end_wait(waiter, jobs);
             });
         }
         for (waiter, turn) in self.key_queues.end_iteration(now, core.take_ended_attempts()) {
@@ -178,18 +188,16 @@ impl Waiters {
         for waiter in self.claims.end_iteration(core.jobs_mut().take_claim_ends()) {
             responses.end_wait(waiter, Response::Done);
         }
-        for (queue, end) in self.jobs.end_retry_waits(now, core.machine()) {
-            core.jobs_mut().end_retry_wait(&queue, end);
-        }
         let arrivals = core.jobs_mut().take_arrivals();
-        for waiter in self.jobs.end_iteration(now, arrivals, core.machine()) {
+        for waiter in self.jobs.end_iteration(now, core.estimate_clock(), arrivals, core.machine())
+        {
             responses.end_wait(waiter, Response::Done);
         }
     }
 
     /// Returns when a waiting caller next needs an iteration, if no input arrives earlier.
     pub(super) fn wake_at(&self) -> Option<Instant> {
-        if self.jobs.has_claims() {
+        if self.jobs.has_reservations() {
             return Some(Instant::default());
         }
         let due = [self.timers.next_due(), self.pauses.next_due(), self.key_queues.wake_at()];
@@ -206,6 +214,7 @@ impl Waiters {
             .chain(self.turns.take_all())
             .chain(self.key_queues.take_all())
             .chain(self.claims.take_all())
+            .chain(self.hand_overs.take_all())
             .chain(self.jobs.take_all())
     }
 

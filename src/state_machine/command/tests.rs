@@ -10,7 +10,8 @@ use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, encoded};
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
 use crate::state_machine::queue::{
-    ClaimRef, JobAck, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy, WorkerRecord,
+    ClaimRef, JobAck, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy, SlotOffer,
+    WorkerRecord,
 };
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
@@ -160,6 +161,7 @@ fn queue_samples() -> Vec<Command> {
         max_jobs: 2,
         max_bytes: Some(300),
         is_standing: false,
+        offer: None,
     };
     // The length of this directory takes two bytes.
     let queue = ReservedKind::Queue.directory(&[b'q'; 130]).unwrap();
@@ -368,13 +370,24 @@ fn commands_match_their_fixture() {
     assert_fixture("commands", samples().iter().map(payload).chain(restrictions));
 }
 
-fn second_format_samples() -> [Command; 3] {
+fn second_format_samples() -> [Command; 5] {
     let job = NewJob { delay: 300, start_time: Some(1 << 40), ..NewJob::default() };
     let queue = ReservedKind::Queue.directory(b"q").unwrap();
+    let returned = Some(JobAck { id: "a".into(), token: Revision::new(9) });
+    let offer = Some(SlotOffer { slots: 300, capacity: 2, accepts_hand_over: true, returned });
+    let lease = LeaseId::new(7);
+    let claim = ClaimCommand { queue: queue.clone(), lease, offer, ..ClaimCommand::default() };
+    let reserve = JobCommand { queue: queue.clone(), change: JobChange::ReserveNext };
     let enqueue = JobCommand { queue, change: JobChange::Enqueue(job) };
     let in_failure = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };
     let txn = in_failure(OpCommand::Txn(in_failure(OpCommand::Job(enqueue.clone()))));
-    [Command::Job(enqueue), Command::Txn(txn), Command::WallTime { time: 1 << 40 }]
+    [
+        Command::Job(enqueue),
+        Command::Txn(txn),
+        Command::WallTime { time: 1 << 40 },
+        Command::Claim(claim),
+        Command::Job(reserve),
+    ]
 }
 
 #[test]

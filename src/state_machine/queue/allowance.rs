@@ -4,10 +4,11 @@
 //! failures itself, without a check of the quota. So each job counts toward the quota from the
 //! start as if it had an error with a short reason. Its real error then takes the place of that
 //! *allowance*. Otherwise the errors of a full queue would take the reserve that locks need. An
-//! outcome has an allowance too, for its copy of the error or for a short result.
+//! outcome has an allowance too, for its copy of the error or for a short result. So has the list
+//! of the workers that have failed a job.
 
 use super::SHORT_REASON_BYTES;
-use super::record::JobPart;
+use super::record::{FailureRecord, JobPart};
 use crate::mvcc::Record;
 
 /// The allowances of all jobs, in bytes.
@@ -46,15 +47,20 @@ impl ErrorAllowance {
         // The keys of a job's value and of its error have about the same length.
         let error_bytes = |reason_len| Record::size_of(key.len(), reason_len);
         match part {
-            JobPart::Value | JobPart::Outcome => {
-                Self { granted: error_bytes(SHORT_REASON_BYTES), used: 0 }
+            JobPart::Value => {
+                let failures = error_bytes(FailureRecord::MAX_BYTES);
+                Self { granted: error_bytes(SHORT_REASON_BYTES) + failures, used: 0 }
             }
-            JobPart::Error | JobPart::Result => {
+            JobPart::Outcome => Self { granted: error_bytes(SHORT_REASON_BYTES), used: 0 },
+            JobPart::Error | JobPart::Result | JobPart::Failures => {
                 Self { granted: 0, used: error_bytes(value_len.min(SHORT_REASON_BYTES)) }
             }
-            JobPart::State(_) | JobPart::Start | JobPart::Pause | JobPart::Worker => {
-                Self::default()
-            }
+            JobPart::State(_)
+            | JobPart::Start
+            | JobPart::Pause
+            | JobPart::Worker
+            | JobPart::Slots
+            | JobPart::Reservation => Self::default(),
         }
     }
 }

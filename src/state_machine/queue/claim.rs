@@ -3,30 +3,32 @@
 //! Each ack and each claim has its own revision, as if it were a write of its own. So every claim
 //! has its own token, and an ack whose claim was lost affects no other.
 //!
+//! The command of a worker also offers its slots, and then follows the rule of `workers.rs`.
+//!
 //! # Standing claims
 //!
-//! An idle worker leaves a *standing* claim with its member, which proposes it when a job arrives
-//! (`node/driver/job_waiters.rs`). Such a claim can wait for days, so it cannot occupy a slot in
-//! the dedup window of a client. Instead, its lease records the highest tag that is *spent*: that
-//! of a standing claim that has run, or of an [`Unclaim`](JobChange::Unclaim). A standing claim
-//! with a spent tag is rejected. It therefore runs at most once, whichever members have it, and
-//! never after its worker has given it up.
+//! Format 1 has *standing* claims, which a member of the first release proposes for an idle worker.
+//! Such a claim occupies no slot in the dedup window of a client. Instead, its lease records the
+//! highest tag that is *spent*: that of a standing claim that has run, or of an
+//! [`Unclaim`](JobChange::Unclaim). A standing claim with a spent tag is rejected.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::record::{JobKey, JobPart, JobRecord, JobState, RetryPolicy};
+use super::record::{JobKey, JobPart, JobRecord, JobState, KeyBuffer, RetryPolicy};
 use super::{
-    ClaimRef, JobChange, JobCommand, MAX_ID_BYTES, check_directory, check_len, check_span,
+    ClaimRef, JobChange, JobCommand, MAX_ID_BYTES, SlotOffer, check_directory, check_len,
+    check_span,
 };
-use crate::base::codec::impl_encode;
-use crate::base::ids::{LeaseId, Revision};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::format::Format;
+use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::base::time::whole_millis;
 use crate::error::{Error, Result};
 use crate::mvcc::{KeyValue, MvccView};
 use crate::state_machine::unfinished::LOOKUP_COST;
-use crate::state_machine::{Rejection, StateMachine};
+use crate::state_machine::{Rejection, Restriction, StateMachine};
 
 /// The maximum number of jobs that one command acknowledges, and that it claims.
 pub const MAX_BATCH_JOBS: usize = 256;
@@ -37,8 +39,9 @@ pub const SMALL_CLAIM_BYTES: usize = 16 << 10;
 /// The maximum size of the keys and values that one command claims. Its first job may exceed it.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// The same limit for a standing claim, without the exception. Its worker may have stopped reading.
-const MAX_STANDING_BYTES: usize = 128 << 10;
+/// The same limit for a hand-over or a standing claim, without the exception. The worker may have
+/// stopped reading.
+pub(super) const MAX_STANDING_BYTES: usize = 128 << 10;
 
 /// The maximum number of keys that the release of one job changes.
 const RELEASE_CHANGES: usize = 4;
@@ -61,6 +64,8 @@ pub struct ClaimCommand {
     pub max_bytes: Option<usize>,
     /// See the module documentation.
     pub is_standing: bool,
+    /// `Some` for the command of a worker, from format 2 on.
+    pub offer: Option<SlotOffer>,
 }
 
 /// Names a claim whose job is done.
@@ -77,7 +82,7 @@ pub struct ClaimResponse {
     /// limit of changes, the last acks have not run, and are missing here.
     pub acks: Vec<bool>,
     pub jobs: Vec<ClaimedJob>,
-    /// The number of jobs that can still be claimed. A member can report fewer to its consumer.
+    /// The number of jobs that can still be claimed. It is 0 if the worker may take none.
     pub ready: usize,
 }
 
@@ -95,12 +100,47 @@ pub struct ClaimedJob {
     pub attempts: u16,
 }
 
-impl_encode!(struct ClaimCommand {
-    queue, lease, tag, time_limit, policy, acks, max_jobs, max_bytes, is_standing
-});
 impl_encode!(struct JobAck { id, token });
 impl_encode!(struct ClaimResponse { acks, jobs, ready });
 impl_encode!(struct ClaimedJob { token, value, metadata_bytes, ordering_key, priority, attempts });
+
+/// The last field is a flag in format 1. Its third value says that an offer follows.
+impl Encode for ClaimCommand {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.queue.encode_to(out);
+        ((self.lease, self.tag), (self.time_limit, self.policy)).encode_to(out);
+        self.acks.encode_to(out);
+        (self.max_jobs, self.max_bytes).encode_to(out);
+        out.put_byte(if self.offer.is_some() { 2 } else { self.is_standing.into() });
+        if let Some(offer) = &self.offer {
+            offer.encode_to(out);
+        }
+    }
+
+    fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {
+        let what = "claim";
+        let (queue, (lease, tag)) = Encode::decode_from(reader, what)?;
+        let ((time_limit, policy), acks) = Encode::decode_from(reader, what)?;
+        let (max_jobs, max_bytes) = Encode::decode_from(reader, what)?;
+        let (is_standing, offer) = match reader.u8(what)? {
+            flag @ (0 | 1) => (flag == 1, None),
+            2 => (false, Some(Encode::decode_from(reader, what)?)),
+            _ => return Err(Malformed { what }),
+        };
+        Ok(Self {
+            queue,
+            lease,
+            tag,
+            time_limit,
+            policy,
+            acks,
+            max_jobs,
+            max_bytes,
+            is_standing,
+            offer,
+        })
+    }
+}
 
 /// Returns how many jobs one command may claim, so that one entry can release all of them.
 pub(super) fn max_claimed_jobs(max_changes: usize) -> usize {
@@ -108,13 +148,19 @@ pub(super) fn max_claimed_jobs(max_changes: usize) -> usize {
 }
 
 impl StateMachine {
+    /// Runs a command that `member` has proposed.
     pub(in crate::state_machine) fn run_claim(
         &mut self,
+        member: NodeId,
         command: &ClaimCommand,
+        restriction: &Restriction,
     ) -> Result<ClaimResponse, Rejection> {
         let ClaimCommand { ref queue, lease, tag, .. } = *command;
         let leases = &mut self.state.leases;
         leases.check_attachable(&JobPart::State(JobState::Claimed).prefix(queue), lease)?;
+        if command.offer.is_some() {
+            leases.check_attachable(queue, lease)?;
+        }
         if command.is_standing {
             if leases.is_claim_spent(lease, tag) {
                 return Err(Rejection::ClaimSpent);
@@ -133,8 +179,11 @@ impl StateMachine {
             self.examined += LOOKUP_COST;
         }
 
-        if acks.contains(&true) {
-            self.jobs.shares.note_ack(queue, lease, self.state.leases.clock().now);
+        if let Some(offer) = &command.offer {
+            if let Some(returned) = &offer.returned {
+                self.change_jobs(0, |step| step.take_back(command, returned));
+            }
+            self.store_offer(member, command, offer, restriction, acks.contains(&true));
         }
 
         let max_jobs = command.max_jobs.min(max_claimed_jobs(max_changes));
@@ -142,31 +191,30 @@ impl StateMachine {
         let mut bytes = 0;
         while jobs.len() < max_jobs
             && self.mvcc.written() < max_written
-            && let Some(job) = self.change_jobs(0, |step| step.claim(command, bytes))
+            && (command.offer.is_none()
+                || self.jobs.worker(queue, lease).is_some_and(|worker| worker.has_free_slot()))
+            && let Some(id) = self.next_job_of(command).map(KeyBuffer::from_slice)
+            && let Some(job) = self.change_jobs(0, |step| step.claim(command, &id, bytes))
         {
             bytes += batch_bytes(&job.value);
             jobs.push(job);
         }
-        self.jobs.shares.count_claims(queue, lease, jobs.len(), &self.state.leases);
-        Ok(ClaimResponse { acks, jobs, ready: self.jobs.claimable_count(queue) })
+        let ready = self.next_job_of(command).map_or(0, |_| self.jobs.claimable_count(queue));
+        Ok(ClaimResponse { acks, jobs, ready })
     }
 
-    /// Returns whether `command` would add a job that can be claimed at once, if it ran now.
-    ///
-    /// This is only a forecast. A wrong one costs an empty claim, or a claim in a later commit.
-    pub fn adds_ready_job(&self, command: &JobCommand) -> bool {
-        let Some(job) = command.new_job() else { return false };
-        let queue = &command.queue;
-        let ordering = self.jobs.ordering(queue);
-        job.delay == 0
-            && !self.jobs.is_paused(queue)
-            && job.max_len.is_none_or(|limit| self.jobs.len_of(queue) < limit)
-            && job.ordering.as_ref().is_none_or(|terms| ordering.first(&terms.key).is_none())
-            && !job.is_duplicate(queue, &self.mvcc.view())
+    /// Returns the id of the first ready job that the consumer of `command` may take.
+    fn next_job_of(&self, command: &ClaimCommand) -> Option<&[u8]> {
+        let ClaimCommand { ref queue, lease, .. } = *command;
+        if command.offer.is_none() {
+            return self.jobs.first_claimable(queue);
+        }
+        let worker = self.jobs.worker(queue, lease)?;
+        self.jobs.next_job(self.leases().clock().now, queue, worker, |_| true)
     }
 }
 
-fn batch_bytes(value: &KeyValue) -> usize {
+pub(super) fn batch_bytes(value: &KeyValue) -> usize {
     value.key().len() + value.value_len()
 }
 
@@ -183,11 +231,16 @@ impl ClaimCommand {
         if self.is_standing && (self.max_jobs == 0 || !self.acks.is_empty()) {
             return Err(Error::invalid("a standing claim needs room for a job, and has no acks"));
         }
-        for ack in &self.acks {
+        let returned = self.offer.iter().filter_map(|offer| offer.returned.as_ref());
+        for ack in self.acks.iter().chain(returned) {
             check_len("id of a job", &ack.id, MAX_ID_BYTES)?;
         }
         check_directory(&self.queue)?;
         check_span("time limit", self.time_limit)
+    }
+
+    pub(in crate::state_machine) fn format(&self) -> Format {
+        if self.offer.is_some() { Format::SECOND } else { Format::FIRST }
     }
 
     /// Returns whether `value` fits into the response, after `claimed_bytes` of other jobs.
@@ -206,8 +259,7 @@ impl ClaimCommand {
     /// The worker of a standing claim may have died unnoticed. That must not make a job dead
     /// without its last attempt.
     pub(super) fn may_attempt(&self, ready: &KeyValue) -> bool {
-        !self.is_standing
-            || JobRecord::of(ready).attempts.saturating_add(1) < self.policy.max_attempts
+        !self.is_standing || !self.policy.is_last_attempt(JobRecord::of(ready).attempts)
     }
 
     /// Returns the command that releases the jobs of this one.
@@ -230,6 +282,17 @@ impl ClaimResponse {
 }
 
 impl ClaimedJob {
+    pub(super) fn new(token: Revision, value: KeyValue, record: &JobRecord) -> Self {
+        Self {
+            token,
+            value,
+            metadata_bytes: record.options.metadata_bytes,
+            ordering_key: record.ordering_key().map(|key| Bytes::copy_from_slice(key)),
+            priority: record.order.priority,
+            attempts: record.attempts,
+        }
+    }
+
     /// Returns the command with which a member fails a job that it cannot pass to its consumer.
     pub fn failure(&self, reason: Bytes, view: &MvccView<'_>) -> Option<JobCommand> {
         self.end_claim(view, |claim, _| JobChange::Fail { claim, reason, is_permanent: false })

@@ -1,6 +1,7 @@
 //! An index of the queues, the deadlines and the claims. It is derived from the records.
 
 mod health;
+mod ready;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +10,16 @@ use smallvec::SmallVec;
 
 pub use self::health::QueueCounts;
 use self::health::StuckQueueSearch;
+pub(super) use self::ready::{ReadyJobs, ReadyRetry};
 use super::allowance::ErrorAllowance;
 use super::attempts::AttemptLog;
+use super::hand_over::HAND_OVER_TAG;
 use super::ordering::OrderingIndex;
 use super::record::{
-    JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord, StartRecord, WorkerRecord,
+    FailureRecord, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, SlotsRecord, StartRecord,
+    worker_name,
 };
-use super::shares::{RetryWaitEnd, WorkerShares};
+use super::workers::{QueueWorkers, Worker};
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Position};
 
@@ -23,15 +27,13 @@ use crate::mvcc::{KeyValue, Position};
 const EXPIRY_DELAY_MS: u64 = 1_000;
 
 /// The id of a job. A generated id needs no allocation.
-type JobId = SmallVec<[u8; 24]>;
+pub(super) type JobId = SmallVec<[u8; 24]>;
 
 /// A time of the lease clock, and the position that orders the records with the same time.
 type Deadline = (u64, Position);
 
 /// The keys of records, by their deadlines. Jobs with equal deadlines keep their order.
 type Deadlines = BTreeSet<(Deadline, Box<[u8]>)>;
-
-type ReadyJobs = BTreeSet<(JobOrder, JobId)>;
 
 /// Indexes the queues, the deadlines and the claims. Each index entry corresponds to a live key, so
 /// the store's quota also bounds the size of the index.
@@ -58,7 +60,10 @@ pub struct JobIndex {
     /// The sums of the counts of all queues.
     totals: QueueCounts,
     unclaimed: StuckQueueSearch,
-    pub(super) shares: WorkerShares,
+    /// The queues with a free slot in which the current entry has made a job claimable.
+    supplied: BTreeSet<Bytes>,
+    /// See [`take_changed_workers`](Self::take_changed_workers). It is local to this member.
+    changed_workers: Option<BTreeSet<(Bytes, LeaseId)>>,
     pub attempts: AttemptLog,
 }
 
@@ -72,16 +77,21 @@ struct ClaimOrder {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct QueueIndex {
-    /// The ids of the ready jobs.
     ready: ReadyJobs,
     ordering: OrderingIndex,
     counts: QueueCounts,
+    workers: QueueWorkers,
     is_paused: bool,
+    /// Whether the next job is for a consumer that offers no slots.
+    is_reserved: bool,
 }
 
 impl QueueIndex {
     fn is_unused(&self) -> bool {
-        !self.is_paused && self.counts == QueueCounts::default()
+        !self.is_paused
+            && !self.is_reserved
+            && self.counts == QueueCounts::default()
+            && self.workers == QueueWorkers::default()
     }
 }
 
@@ -137,9 +147,24 @@ impl JobIndex {
             JobPart::Worker => {
                 entry(&mut self.queues, job.queue).counts.workers += 1;
                 self.totals.workers += 1;
-                self.shares.add(job.queue, kv.lease_or_zero(), WorkerRecord::of(kv));
             }
-            JobPart::Value | JobPart::Error | JobPart::Result => {}
+            JobPart::Slots if is_named_after_lease(job, kv) => {
+                let slots = Some((SlotsRecord::of(kv), kv.mod_revision()));
+                let workers = &mut entry(&mut self.queues, job.queue).workers;
+                workers.change(kv.lease_or_zero(), |load| load.slots = slots);
+            }
+            JobPart::Failures => {
+                let workers = &mut entry(&mut self.queues, job.queue).workers;
+                workers.set_failures(job.id, Some(FailureRecord::of(kv)));
+            }
+            JobPart::Reservation if kv.lease().is_some() => {
+                entry(&mut self.queues, job.queue).is_reserved = true;
+            }
+            JobPart::Value
+            | JobPart::Error
+            | JobPart::Result
+            | JobPart::Slots
+            | JobPart::Reservation => {}
         }
     }
 
@@ -165,6 +190,9 @@ impl JobIndex {
         queue.counts.add(state, stored.record);
         self.totals.add(state, stored.record);
         if state == JobState::Claimed {
+            queue.workers.change(stored.lease, |load| {
+                load.claims.insert((stored.record.since, stored.written_at));
+            });
             self.unclaimed.forget(job.queue);
         }
         if state == JobState::Dead {
@@ -172,7 +200,10 @@ impl JobIndex {
         }
         queue.ordering.insert(job.id, state, stored.record, stored.written_at);
         if state == JobState::Ready {
-            queue.ready.insert((stored.record.order, JobId::from_slice(job.id)));
+            queue.ready.insert(job.id, stored.record);
+            if queue.workers.has_free_slot() && !self.supplied.contains(job.queue) {
+                self.supplied.insert(Bytes::copy_from_slice(job.queue));
+            }
             *entry(&mut self.arrivals, job.queue) += 1;
         }
     }
@@ -196,8 +227,26 @@ impl JobIndex {
                 self.starts.remove(&(start_deadline(kv), kv.key().into()));
             }
             JobPart::Pause => self.remove_pause(job.queue),
-            JobPart::Worker => self.remove_worker(job.queue, kv.lease_or_zero()),
-            JobPart::Value | JobPart::Error | JobPart::Result => {}
+            JobPart::Worker => {
+                self.totals.workers -= 1;
+                self.shrink_queue(job.queue, |queue| queue.counts.workers -= 1);
+            }
+            JobPart::Slots if is_named_after_lease(job, kv) => {
+                self.shrink_queue(job.queue, |queue| {
+                    queue.workers.change(kv.lease_or_zero(), |load| load.slots = None);
+                });
+            }
+            JobPart::Failures => {
+                self.shrink_queue(job.queue, |queue| queue.workers.set_failures(job.id, None));
+            }
+            JobPart::Reservation if kv.lease().is_some() => {
+                self.shrink_queue(job.queue, |queue| queue.is_reserved = false);
+            }
+            JobPart::Value
+            | JobPart::Error
+            | JobPart::Result
+            | JobPart::Slots
+            | JobPart::Reservation => {}
         }
         None
     }
@@ -219,6 +268,9 @@ impl JobIndex {
         queue.counts.remove(state, stored.record);
         self.totals.remove(state, stored.record);
         if state == JobState::Claimed {
+            queue.workers.change(stored.lease, |load| {
+                load.claims.remove(&(stored.record.since, stored.written_at));
+            });
             self.unclaimed.forget(job.queue);
         }
         if state == JobState::Dead && queue.counts.of(state) == 0 {
@@ -226,7 +278,7 @@ impl JobIndex {
         }
         queue.ordering.remove(state, stored.record, stored.written_at);
         if state == JobState::Ready {
-            queue.ready.remove(&(stored.record.order, JobId::from_slice(job.id)));
+            queue.ready.remove(job.id, stored.record);
             if queue.ready.is_empty() {
                 self.arrivals.remove(job.queue);
                 self.unclaimed.forget(job.queue);
@@ -241,11 +293,10 @@ impl JobIndex {
         if state.is_unfinished() { &mut self.deadlines } else { &mut self.expiries }
     }
 
-    fn remove_worker(&mut self, directory: &[u8], lease: LeaseId) {
-        self.shares.remove(directory, lease);
-        let queue = self.queues.get_mut(directory).expect("the worker is in the index");
-        queue.counts.workers -= 1;
-        self.totals.workers -= 1;
+    /// Removes something from a queue, and then the queue if it is unused.
+    fn shrink_queue(&mut self, directory: &[u8], remove: impl FnOnce(&mut QueueIndex)) {
+        let queue = self.queues.get_mut(directory).expect("the key is in the index");
+        remove(queue);
         if queue.is_unused() {
             self.queues.remove(directory);
         }
@@ -256,6 +307,7 @@ impl JobIndex {
         queue.is_paused = false;
         if !queue.ready.is_empty() {
             *entry(&mut self.arrivals, directory) = queue.ready.len();
+            self.supplied.insert(Bytes::copy_from_slice(directory));
         }
         if queue.is_unused() {
             self.queues.remove(directory);
@@ -267,9 +319,22 @@ impl JobIndex {
         std::mem::take(&mut self.arrivals)
     }
 
-    /// Lets the held-back workers of `queue` continue.
-    pub fn end_retry_wait(&mut self, queue: &[u8], end: RetryWaitEnd) {
-        self.shares.end_retry_wait(queue, end);
+    pub(in crate::state_machine) fn take_supplied_queues(&mut self) -> BTreeSet<Bytes> {
+        std::mem::take(&mut self.supplied)
+    }
+
+    pub(super) fn note_worker_change(&mut self, queue: &[u8], lease: LeaseId) {
+        if let Some(changed) = &mut self.changed_workers {
+            changed.insert((Bytes::copy_from_slice(queue), lease));
+        }
+    }
+
+    /// Returns the queues and the leases of the workers that have received a job, or whose slots
+    /// have changed, since the last call.
+    ///
+    /// The first call returns `None`, because any worker of an earlier state can have changed.
+    pub fn take_changed_workers(&mut self) -> Option<BTreeSet<(Bytes, LeaseId)>> {
+        self.changed_workers.replace(BTreeSet::new())
     }
 
     /// Notes that a key was deleted at `revision`. A key with a lease counts as a claim, because
@@ -302,17 +367,69 @@ impl JobIndex {
 
     /// Returns the number of ready jobs, or 0 if the queue is paused.
     pub fn claimable_count(&self, queue: &[u8]) -> usize {
-        self.claimable(queue).map_or(0, BTreeSet::len)
+        self.claimable(queue).map_or(0, ReadyJobs::len)
     }
 
-    /// Returns the id of the job that the next claim receives.
+    /// Returns the id of the job that the next claim without an offer receives.
     pub fn first_claimable(&self, queue: &[u8]) -> Option<&[u8]> {
         self.claimable(queue)?.first().map(|(_, id)| &**id)
     }
 
-    /// Returns the ids of the jobs that claims receive, in order.
-    pub(super) fn claimable_ids(&self, queue: &[u8]) -> impl Iterator<Item = &[u8]> {
-        self.claimable(queue).into_iter().flatten().map(|(_, id)| &**id)
+    /// Returns the id of the next job for a worker: see [`QueueWorkers::next_job`].
+    pub(super) fn next_job(
+        &self,
+        now: u64,
+        queue: &[u8],
+        worker: Worker<'_>,
+        filter: impl Fn(&ReadyRetry) -> bool,
+    ) -> Option<&[u8]> {
+        let queue = self.queues.get(queue).filter(|queue| !queue.is_paused)?;
+        queue.workers.next_job(now, worker, &queue.ready, filter)
+    }
+
+    /// Returns whether the worker with `lease` has a free slot, and may take a ready job.
+    pub fn has_job_for(&self, now: u64, queue: &[u8], lease: LeaseId) -> bool {
+        let worker = self.worker(queue, lease).filter(Worker::has_free_slot);
+        worker.is_some_and(|worker| self.next_job(now, queue, worker, |_| true).is_some())
+    }
+
+    /// Returns the workers for the next job: see [`QueueWorkers::candidates`].
+    pub(super) fn candidates(&self, queue: &[u8], seed: Revision) -> Vec<Worker<'_>> {
+        let queue = self.queues.get(queue);
+        let queue = queue.filter(|queue| !queue.is_reserved && !queue.ready.is_empty());
+        queue.map_or_else(Vec::new, |queue| queue.workers.candidates(seed))
+    }
+
+    pub(super) fn worker(&self, queue: &[u8], lease: LeaseId) -> Option<Worker<'_>> {
+        self.queues.get(queue)?.workers.get(lease)
+    }
+
+    pub(super) fn any_worker(&self, queue: &[u8]) -> Option<LeaseId> {
+        self.queues.get(queue)?.workers.present().next().map(|worker| worker.lease)
+    }
+
+    /// Returns whether a worker with `lease` has ever offered its slots to `queue`.
+    pub fn has_slots(&self, queue: &[u8], lease: LeaseId) -> bool {
+        self.worker(queue, lease).is_some()
+    }
+
+    pub fn is_reserved(&self, queue: &[u8]) -> bool {
+        self.queues.get(queue).is_some_and(|queue| queue.is_reserved)
+    }
+
+    pub(super) fn failures(&self, queue: &[u8], error_name: &[u8]) -> FailureRecord {
+        let found = self.queues.get(queue).and_then(|queue| queue.workers.failures(error_name));
+        found.cloned().unwrap_or_default()
+    }
+
+    /// Returns the keys of the hand-overs to `lease` that were written after a revision, in order.
+    pub(super) fn handed_claims(
+        &self,
+        lease: LeaseId,
+        after: Revision,
+    ) -> impl Iterator<Item = &[u8]> {
+        let bound = |at| ClaimOrder { lease, tag: HAND_OVER_TAG, written_at: (at, u32::MAX) };
+        self.claims.range(bound(after)..=bound(Revision::new(u64::MAX))).map(|(_, key)| &key[..])
     }
 
     fn claimable(&self, queue: &[u8]) -> Option<&ReadyJobs> {
@@ -388,7 +505,8 @@ impl PartialEq for JobIndex {
             arrivals: _,
             claim_ends: _,
             unclaimed: _,
-            shares: _,
+            supplied: _,
+            changed_workers: _,
             attempts: _,
         } = self;
         (queues, deadlines, claims) == (&other.queues, &other.deadlines, &other.claims)
@@ -398,6 +516,11 @@ impl PartialEq for JobIndex {
             && *allowance == other.allowance
             && *totals == other.totals
     }
+}
+
+/// Only a converted backup can have a key of slots with another name.
+fn is_named_after_lease(key: JobKey<'_>, kv: &KeyValue) -> bool {
+    kv.lease().is_some_and(|lease| key.id == worker_name(lease).as_bytes())
 }
 
 fn start_deadline(kv: &KeyValue) -> Deadline {

@@ -15,8 +15,9 @@
 //! an index, which is derived from the records (`index.rs`, `ordering.rs`).
 //!
 //! A consumer does not choose its jobs. The state machine claims the first ready ones (`claim.rs`),
-//! so claims never conflict. A claim's record is attached to the lease of the consumer's session.
-//! The record's create revision is the claim's fencing token.
+//! so claims never conflict. It also chooses among the workers (`workers.rs`, `hand_over.rs`). A
+//! claim's record is attached to the lease of the consumer's session. The record's create revision
+//! is the claim's fencing token.
 //!
 //! # Invariants
 //!
@@ -30,14 +31,15 @@
 mod allowance;
 mod attempts;
 mod claim;
+mod hand_over;
 mod index;
 mod ordering;
 mod record;
-mod shares;
 mod step;
 #[cfg(test)]
 mod tests;
 mod validator;
+mod workers;
 
 use bytes::Bytes;
 
@@ -46,12 +48,14 @@ pub use self::claim::{
     ClaimCommand, ClaimResponse, ClaimedJob, JobAck, MAX_BATCH_BYTES, MAX_BATCH_JOBS,
     SMALL_CLAIM_BYTES,
 };
+pub use self::hand_over::{HandedJobs, SlotOffer};
 pub use self::index::{JobIndex, QueueCounts};
+#[cfg(feature = "internals")]
+pub use self::record::{FailureRecord, SlotsRecord};
 pub use self::record::{
     JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, StartRecord,
     WorkerRecord, receipt,
 };
-pub use self::shares::RetryWaitEnd;
 pub(super) use self::step::{JobContext, JobStep};
 pub(super) use self::validator::JobValidator;
 use super::lease::MAX_TTL_MS;
@@ -130,6 +134,9 @@ pub enum JobChange {
     SetPaused(bool),
     /// Shows a worker to operators until its lease ends. Does nothing if the lease has ended.
     Register { lease: LeaseId, worker: WorkerRecord },
+    /// Suspends the hand-overs until the next claim, so that a consumer that offers no slots gets
+    /// a job too. Its member proposes this. From format 2 on.
+    ReserveNext,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -224,6 +231,7 @@ impl_encode!(enum JobChange {
     10: SetPaused(is_paused),
     11: Register { lease, worker },
     12: ClearOutcomes { receipts },
+    13: ReserveNext,
 });
 impl_encode!(struct KeyTerms { key, coalesces, condition });
 impl_encode!(enum KeyCondition { 1: Any, 2: Unclaimed, 3: Free });
@@ -281,15 +289,18 @@ impl JobCommand {
     /// Returns the oldest format that has all options of the command.
     pub(super) fn format(&self) -> Format {
         let has_start_time = self.new_job().is_some_and(|job| job.start_time.is_some());
-        if has_start_time { Format::SECOND } else { Format::FIRST }
+        let is_new = has_start_time || matches!(self.change, JobChange::ReserveNext);
+        if is_new { Format::SECOND } else { Format::FIRST }
     }
 
     /// Removes the options that `format` lacks. A job without its start time still has its delay.
     pub(super) fn downgrade(&mut self, format: Format) {
-        if let JobChange::Enqueue(job) = &mut self.change
-            && format < Format::SECOND
-        {
-            job.start_time = None;
+        match &mut self.change {
+            _ if format >= Format::SECOND => {}
+            JobChange::Enqueue(job) => job.start_time = None,
+            // Format 1 has no hand-overs, so a change without an effect takes its place.
+            JobChange::ReserveNext => self.change = JobChange::ClearOutcomes { receipts: vec![] },
+            _ => {}
         }
     }
 

@@ -5,10 +5,13 @@
 //!   <directory>error/<id>          the reason for its last failure, as text
 //!   <directory>ready/<id>          its record; or below blocked/, delayed/, claimed/, dead/, done/
 //!   <directory>start/<id>          the wall time for which it waits, from format 2 on
+//!   <directory>failed/<id>         the workers that have failed it, from format 2 on
 //!   <directory>outcome/<receipt>   how the job has ended, if its producer has asked for that
 //!   <directory>result/<receipt>    the result or the error that belongs to the outcome
 //!   <directory>~paused             exists while the queue is paused
 //!   <directory>~worker/<lease>     a worker, until its session ends
+//!   <directory>~slots/<lease>      what that worker can take, from format 2 on
+//!   <directory>~reserved           the next job is for other consumers, from format 2 on
 //! ```
 //!
 //! The keys that begin with "~" describe the queue, and not its jobs.
@@ -20,10 +23,17 @@ use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 
 use super::MAX_ID_BYTES;
+use super::index::JobId;
 use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
-use crate::base::ids::{NodeId, Revision};
-use crate::mvcc::{ERROR_PART, KeyRange, KeyValue, Position, RESULT_PART, VALUE_PART};
+use crate::base::ids::{LeaseId, NodeId, Revision};
+use crate::mvcc::{
+    ERROR_PART, KeyRange, KeyValue, MAX_PINNED_JOB_BYTES, Position, RESULT_PART, VALUE_PART,
+};
+use crate::state_machine::KeyIdentity;
 use crate::state_machine::reserved::ReservedKind;
+
+/// The number of failures that a [`FailureRecord`] keeps.
+const KEPT_FAILURES: usize = 4;
 
 /// The state of a job.
 ///
@@ -92,15 +102,18 @@ pub enum JobPart {
     Error,
     State(JobState),
     Start,
+    Failures,
     Outcome,
     Result,
     Pause,
     Worker,
+    Slots,
+    Reservation,
 }
 
 impl JobPart {
     /// All kinds, the most frequent first.
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 16] = [
         Self::Value,
         Self::State(JobState::Ready),
         Self::State(JobState::Claimed),
@@ -110,10 +123,13 @@ impl JobPart {
         Self::State(JobState::Dead),
         Self::Error,
         Self::Start,
+        Self::Failures,
         Self::Outcome,
         Self::Result,
         Self::Pause,
         Self::Worker,
+        Self::Slots,
+        Self::Reservation,
     ];
 
     fn name(self) -> &'static [u8] {
@@ -127,10 +143,13 @@ impl JobPart {
             Self::State(JobState::Dead) => b"dead/",
             Self::State(JobState::Done) => b"done/",
             Self::Start => b"start/",
+            Self::Failures => b"failed/",
             Self::Outcome => b"outcome/",
             Self::Result => RESULT_PART,
             Self::Pause => b"~paused",
             Self::Worker => b"~worker/",
+            Self::Slots => b"~slots/",
+            Self::Reservation => b"~reserved",
         }
     }
 
@@ -162,7 +181,8 @@ impl<'a> JobKey<'a> {
         let parse_as =
             |part: JobPart| Some((Self { queue, id: rest.strip_prefix(part.name())? }, part));
         let (job, part) = JobPart::ALL.into_iter().find_map(parse_as)?;
-        (part != JobPart::Pause || job.id.is_empty()).then_some((job, part))
+        let has_id = !matches!(part, JobPart::Pause | JobPart::Reservation);
+        (has_id || job.id.is_empty()).then_some((job, part))
     }
 
     pub fn of(self, part: JobPart) -> Bytes {
@@ -260,12 +280,38 @@ pub enum JobEnding {
     Cancelled,
 }
 
-/// What a worker says about itself. It affects only which workers the members wake.
+/// What a worker says about itself, for operators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerRecord {
     /// The member that runs the worker. It is ignored if a client owns the lease.
     pub member: NodeId,
     pub concurrency: u16,
+}
+
+/// What a worker can take, and how its last attempts have ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlotsRecord {
+    /// The concurrency, or 0 if the worker has withdrawn.
+    pub slots: u16,
+    /// The number of claims that the worker can hold. Each claim that ends without a batch of the
+    /// worker lowers it, until the next offer.
+    pub capacity: u16,
+    /// A hash that identifies the member or the client that runs the worker.
+    pub process: u32,
+    /// The number of failures since the last ack, and the time of the last one.
+    pub streak: u8,
+    pub failed_at: u64,
+    pub time_limit: u64,
+    pub policy: RetryPolicy,
+    /// The fences that a hand-over checks, or `None` if the worker claims all jobs itself.
+    pub fences: Option<Vec<KeyIdentity>>,
+}
+
+/// The last failures of a job that will run again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FailureRecord {
+    /// The lease and the [process](SlotsRecord::process) of each worker, oldest first.
+    pub by: Vec<(LeaseId, u32)>,
 }
 
 /// What the record of a job has only while the job is claimed.
@@ -305,6 +351,10 @@ impl_encode!(struct StartRecord { time, backoff_until });
 impl_encode!(struct OutcomeRecord { ending, until });
 impl_encode!(enum JobEnding { 1: Done, 2: Dead, 3: Cancelled });
 impl_encode!(struct WorkerRecord { member, concurrency });
+impl_encode!(struct SlotsRecord {
+    slots, capacity, process, streak, failed_at, time_limit, policy, fences
+});
+impl_encode!(struct FailureRecord { by });
 impl_encode!(struct ClaimTerms { tag, policy, waited });
 impl_encode!(struct JobOrder { priority, position });
 impl_encode!(struct RetryPolicy { max_attempts, first_backoff, max_backoff, dead_letter_ttl });
@@ -357,16 +407,20 @@ impl JobRecord {
     }
 
     /// Returns the key of the reason for the last failure of `job`, which has this record.
+    pub fn error_key(&self, job: JobKey<'_>) -> Bytes {
+        JobKey { id: &self.error_name(job.id), ..job }.of(JobPart::Error)
+    }
+
+    /// Returns what stands for `id` in the keys of the job's error and of its failures.
     ///
     /// A coalescing job keeps its error when it is replaced and gets another id. The error may be
     /// only on disk and cannot be moved, so its key is named after the job's turn.
-    pub fn error_key(&self, job: JobKey<'_>) -> Bytes {
+    pub(super) fn error_name(&self, id: &[u8]) -> JobId {
         match &self.options.turn {
             Some(KeyTurn { coalesces: true, joined_at: (revision, change), .. }) => {
-                let name = format!("~{:x}+{change:x}", revision.get());
-                JobKey { id: name.as_bytes(), ..job }.of(JobPart::Error)
+                JobId::from_slice(format!("~{:x}+{change:x}", revision.get()).as_bytes())
             }
-            _ => job.of(JobPart::Error),
+            _ => JobId::from_slice(id),
         }
     }
 
@@ -406,6 +460,46 @@ impl WorkerRecord {
     }
 }
 
+impl SlotsRecord {
+    /// Decodes a record, like [`JobRecord::of`].
+    pub fn of(kv: &KeyValue) -> Self {
+        pinned_value(kv).and_then(|reader| decode_all(reader, "slots").ok()).unwrap_or_default()
+    }
+
+    pub(super) fn encode(&self) -> BytesMut {
+        let mut bytes = BytesMut::new();
+        self.encode_to(&mut bytes);
+        bytes
+    }
+
+    /// Drops the fences if the record could become too large to stay in memory.
+    pub(super) fn pinned(self) -> Self {
+        let largest = Self { capacity: u16::MAX, streak: u8::MAX, failed_at: u64::MAX, ..self };
+        let fences = largest.fences.clone();
+        let fits = largest.encode().len() <= MAX_PINNED_JOB_BYTES;
+        Self { fences: fences.filter(|_| fits), ..self }
+    }
+}
+
+impl FailureRecord {
+    /// The maximum size of the encoding: a count, and a lease and a process for each failure.
+    pub(super) const MAX_BYTES: usize = 1 + KEPT_FAILURES * (10 + 5);
+
+    /// Decodes a record, like [`JobRecord::of`].
+    pub fn of(kv: &KeyValue) -> Self {
+        pinned_value(kv).and_then(|reader| decode_all(reader, "failures").ok()).unwrap_or_default()
+    }
+
+    pub(super) fn push(&mut self, lease: LeaseId, process: u32) {
+        self.by.push((lease, process));
+        self.by.drain(..self.by.len().saturating_sub(KEPT_FAILURES));
+    }
+
+    pub(super) fn last_lease(&self) -> Option<LeaseId> {
+        self.by.last().map(|(lease, _)| *lease)
+    }
+}
+
 /// Returns a reader of the value of `kv`, if every member has that value in memory.
 fn pinned_value(kv: &KeyValue) -> Option<ByteReader> {
     (kv.record().large_value_bytes() == 0).then(|| ByteReader::new(kv.value_bytes()))
@@ -417,6 +511,11 @@ pub fn receipt(id: &[u8], enqueued_at: Revision) -> String {
     format!("{:x}-{}", enqueued_at.get(), String::from_utf8_lossy(id))
 }
 
+/// Returns the end of the keys of the worker with `lease`.
+pub(super) fn worker_name(lease: LeaseId) -> String {
+    format!("{:x}", lease.get())
+}
+
 impl Default for RetryPolicy {
     fn default() -> Self {
         Self { max_attempts: 20, first_backoff: 1_000, max_backoff: 3_600_000, dead_letter_ttl: 0 }
@@ -424,6 +523,11 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
+    /// Returns whether the next attempt of a job with this many `failures` is its last one.
+    pub(super) fn is_last_attempt(&self, failures: u16) -> bool {
+        failures.saturating_add(1) >= self.max_attempts
+    }
+
     /// Returns the backoff in milliseconds after the latest failure counted in `record`.
     ///
     /// The backoff doubles with each attempt, and jitter shortens it by up to half. If one job

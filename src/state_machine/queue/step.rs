@@ -3,17 +3,19 @@
 //! A transition first *takes* the record of its job, which removes the job from the index. It ends
 //! with `wait` if the job will run again, and otherwise with `pass_turn`.
 
+mod slots;
 mod start_times;
 
 use bytes::{Bytes, BytesMut};
 
+use self::slots::WorkerVerdict;
 use super::attempts::AttemptResult;
 use super::claim::max_claimed_jobs;
 use super::index::{JobIndex, StoredRecord};
 use super::ordering::{KeyState, KeyedJob};
 use super::record::{
-    ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyBuffer,
-    KeyTurn, OutcomeRecord, OutcomeTerms, StartRecord, WorkerRecord, all_jobs, receipt,
+    ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyTurn,
+    OutcomeRecord, OutcomeTerms, StartRecord, WorkerRecord, all_jobs, receipt, worker_name,
 };
 use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobEffect,
@@ -72,6 +74,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             JobChange::ClearOutcomes { receipts } => self.clear_outcomes(queue, receipts),
             JobChange::SetPaused(is_paused) => self.set_paused(queue, *is_paused),
             JobChange::Register { lease, worker } => self.register(queue, *lease, *worker),
+            JobChange::ReserveNext => self.reserve_next(queue),
             JobChange::Unclaim { lease, tag } => self.unclaim(queue, *lease, *tag),
             JobChange::Ack { claim, .. }
             | JobChange::Fail { claim, .. }
@@ -90,21 +93,20 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     /// Acknowledges a job. Returns false if its claim has ended.
     pub(super) fn ack_if_held(&mut self, job: JobKey<'_>, token: Revision, lease: LeaseId) -> bool {
-        let is_held = |claim: &KeyValue| is_claim(claim, token, lease);
-        let Some(record) = self.take_if(job, JobState::Claimed, is_held) else { return false };
+        let Some(record) = self.take_claim(job, token, lease) else { return false };
         self.ack(job, record, b"");
         true
     }
 
-    /// Claims the first ready job, if `command` accepts it after `claimed_bytes` of other jobs.
+    /// Claims the ready job `id`, if `command` accepts it after `claimed_bytes` of other jobs.
     pub(super) fn claim(
         &mut self,
         command: &ClaimCommand,
+        id: &[u8],
         claimed_bytes: usize,
     ) -> Option<ClaimedJob> {
         let ClaimCommand { ref queue, lease, tag, time_limit, policy, .. } = *command;
-        let id = KeyBuffer::from_slice(self.index.first_claimable(queue)?);
-        let job = JobKey { queue, id: &id };
+        let job = JobKey { queue, id };
         let Some(value) = self.step.view().get(&job.buffered(JobPart::Value)) else {
             let record = self.take(job, JobState::Ready).expect("the index has only live records");
             self.fail(job, record, VALUE_MISSING, true);
@@ -120,14 +122,10 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let claim = Some(ClaimTerms { tag, policy, waited });
         let record = JobRecord { since: self.now, until, claim, ..record };
         self.put_record(job, JobState::Claimed, &record, lease);
-        Some(ClaimedJob {
-            token: self.step.revision(),
-            value,
-            metadata_bytes: record.options.metadata_bytes,
-            ordering_key: record.ordering_key().map(|key| Bytes::copy_from_slice(key)),
-            priority: record.order.priority,
-            attempts: record.attempts,
-        })
+        if self.index.is_reserved(queue) {
+            self.delete(&JobPart::Reservation.prefix(queue));
+        }
+        Some(ClaimedJob::new(self.step.revision(), value, &record))
     }
 
     /// Handles the records whose deadline has passed, until the step is full.
@@ -142,10 +140,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
                 self.delete(&job.buffered(JobPart::Result));
                 continue;
             };
-            if state == JobState::Claimed
-                && let Some(claim) = self.step.view().get(&key)
-            {
-                self.index.shares.note_failure(job, claim.lease_or_zero(), &JobRecord::of(&claim));
+            if state == JobState::Claimed {
+                self.close_slot(job, WorkerVerdict::Failed);
             }
             let record = self.take(job, state).expect("the index has only live records");
             match state {
@@ -238,7 +234,6 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let old = JobKey { id: &replaced.id, ..job };
         let mut record = self.get(old, replaced.state).expect("the index has only live records");
         self.coalesce(old, &mut record, job.id, new);
-        self.index.shares.move_failures(old, job.id);
         let changes_state = match replaced.state {
             JobState::Delayed => record.until == 0,
             JobState::Ready => record.until > 0,
@@ -269,7 +264,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     // ---- consumers
 
     fn register(&mut self, queue: &[u8], lease: LeaseId, worker: WorkerRecord) -> bool {
-        let name = format!("{:x}", lease.get());
+        let name = worker_name(lease);
         let key = JobKey { queue, id: name.as_bytes() }.buffered(JobPart::Worker);
         if self.step.check_lease(&key, lease).is_err() {
             return false;
@@ -303,17 +298,17 @@ impl<'s, 'a> JobStep<'s, 'a> {
             self.put_record(job, JobState::Claimed, &record, claim.lease_or_zero());
             return;
         }
+        let verdict = match change {
+            JobChange::Ack { .. } => WorkerVerdict::Succeeded,
+            // A rejection blames the job, and not the worker.
+            JobChange::Fail { is_permanent: false, .. } => WorkerVerdict::Failed,
+            _ => WorkerVerdict::None,
+        };
+        self.close_slot(job, verdict);
         let record = self.take(job, JobState::Claimed).expect("the caller has found the claim");
         match change {
-            JobChange::Ack { result, .. } => {
-                self.index.shares.note_ack(job.queue, claim.lease_or_zero(), self.now);
-                self.ack(job, record, result);
-            }
+            JobChange::Ack { result, .. } => self.ack(job, record, result),
             JobChange::Fail { reason, is_permanent, .. } => {
-                // A rejection blames the job, and not the worker.
-                if !is_permanent {
-                    self.index.shares.note_failure(job, claim.lease_or_zero(), &record);
-                }
                 self.fail(job, record, reason, *is_permanent);
             }
             JobChange::Release { delay, .. } => self.release(job, record, *delay),
@@ -359,7 +354,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             self.index.attempts.record(self.now, job, &record, result);
             record.until = self.end_of(policy.dead_letter_ttl.into());
             self.put_outcome(job, &record, Some(JobEnding::Dead), reason);
-            self.index.shares.forget_failures(job);
+            self.delete_failures(job, &record);
             self.put_dead_letter(job, record);
         } else {
             self.index.attempts.record(self.now, job, &record, AttemptResult::Failed);
@@ -378,7 +373,6 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let newer = self.take(JobKey { id: &next.id, ..job }, next.state);
         self.coalesce(job, record, &next.id, &newer.expect("the index has only live records"));
         self.delete(&job.buffered(JobPart::Value));
-        self.index.shares.move_failures(job, &next.id);
         Some(next.id)
     }
 
@@ -402,6 +396,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let Some((state, record)) = found else { return false };
         if state == JobState::Claimed {
             self.index.attempts.record(self.now, job, &record, AttemptResult::Cancelled);
+            self.close_slot(job, WorkerVerdict::None);
         }
         self.take(job, state);
         self.take_start(job);
@@ -562,7 +557,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         self.delete(&job.buffered(JobPart::Value));
         if record.attempts > 0 {
             self.delete(&record.error_key(job));
-            self.index.shares.forget_failures(job);
+            self.delete_failures(job, record);
         }
     }
 
@@ -608,6 +603,16 @@ impl<'s, 'a> JobStep<'s, 'a> {
     /// Deletes and returns the record of a job, if the job is in this state.
     fn take(&mut self, job: JobKey<'_>, state: JobState) -> Option<JobRecord> {
         self.take_if(job, state, |_| true)
+    }
+
+    /// Like [`take`](Self::take), for the claim with this token and this lease.
+    fn take_claim(
+        &mut self,
+        job: JobKey<'_>,
+        token: Revision,
+        lease: LeaseId,
+    ) -> Option<JobRecord> {
+        self.take_if(job, JobState::Claimed, |claim| is_claim(claim, token, lease))
     }
 
     /// Like [`take`](Self::take), if `accepts` returns true for the key of the record.

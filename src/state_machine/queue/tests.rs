@@ -69,7 +69,7 @@ fn transaction(changes: impl IntoIterator<Item = JobChange>) -> Command {
 
 /// Returns random arguments for [`QueueTester::draw`].
 fn steps(max: usize) -> impl Strategy<Value = Vec<(u8, u16)>> {
-    proptest::collection::vec((0_u8..28, any::<u16>()), 1..max)
+    proptest::collection::vec((0_u8..33, any::<u16>()), 1..max)
 }
 
 fn batch(tag: u64, max_jobs: usize) -> ClaimCommand {
@@ -77,6 +77,10 @@ fn batch(tag: u64, max_jobs: usize) -> ClaimCommand {
         RetryPolicy { max_attempts: 3, first_backoff: 4, max_backoff: 6, dead_letter_ttl: 20 };
     let queue = directory("", "q");
     ClaimCommand { queue, lease: LEASE, tag, policy, max_jobs, ..ClaimCommand::default() }
+}
+
+fn offer(slots: u16) -> SlotOffer {
+    SlotOffer { slots, capacity: slots, accepts_hand_over: true, returned: None }
 }
 
 fn claim_command(time_limit: u64) -> Command {
@@ -136,7 +140,10 @@ impl QueueTester {
     }
 
     fn first_claim(&self) -> ClaimRef {
-        let claim = self.keys().into_iter().find(|kv| kv.lease_or_zero() == LEASE);
+        let claim = self
+            .keys()
+            .into_iter()
+            .find(|kv| JobKey::parse(kv.key()).unwrap().1 == JobPart::State(JobState::Claimed));
         let id = claim.as_ref().map(|kv| JobKey::parse(kv.key()).unwrap().0.id.to_vec());
         let token = claim.as_ref().map(KeyValue::create_revision).unwrap_or_default();
         ClaimRef { id: id.unwrap_or_default().into(), token, lease: LEASE }
@@ -172,6 +179,16 @@ impl QueueTester {
             }
             24 => return Command::Claim(ClaimCommand { is_standing: true, ..batch(span, 2) }),
             25 => return Command::WallTime { time: span / 2 },
+            26..30 => {
+                let returned = JobAck { id: claim.id, token: claim.token };
+                let offer = SlotOffer {
+                    returned: Some(returned).filter(|_| kind == 26),
+                    ..offer(number / 2)
+                };
+                let max_jobs = usize::from(bits >> 3) % 3;
+                return Command::Claim(ClaimCommand { offer: Some(offer), ..batch(1, max_jobs) });
+            }
+            30 => JobChange::ReserveNext,
             _ => return Command::Tick { advance: span },
         }))
     }
@@ -209,6 +226,14 @@ impl QueueTester {
                     id == job.id && matches!(state, JobState::Blocked | JobState::Delayed)
                 };
                 assert!(self.records().iter().any(waits), "{job:?} has a needless start time");
+            }
+        }
+        for kv in self.keys() {
+            if let (job, JobPart::Failures) = JobKey::parse(kv.key()).unwrap() {
+                let is_retried = |(id, state, record): &(Bytes, JobState, JobRecord)| {
+                    *record.error_name(id) == *job.id && state.is_unfinished()
+                };
+                assert!(self.records().iter().any(is_retried), "{job:?} has needless failures");
             }
         }
         let needs_job = |kv: &KeyValue| match JobKey::parse(kv.key()).unwrap().1 {
@@ -290,8 +315,8 @@ proptest! {
         for (part, value) in records {
             let part = JobPart::ALL[part];
             let id: &[u8] = match part {
-                JobPart::Pause => b"",
-                JobPart::Worker => b"7",
+                JobPart::Pause | JobPart::Reservation => b"",
+                JobPart::Worker | JobPart::Slots => b"7",
                 _ => b"a",
             };
             tester.0.corrupt(&JobKey { queue: &queue, id }.of(part), &value);
@@ -304,7 +329,9 @@ proptest! {
         // A registration replaces the malformed one, and ends with its lease.
         let register = JobChange::Register { lease: LEASE, worker: WorkerRecord::default() };
         let expire = || Command::Tick { advance: 100 };
-        for command in [grant(), Command::Job(job(register)), expire(), expire()] {
+        let offer = Command::Claim(ClaimCommand { offer: Some(offer(1)), ..batch(1, 0) });
+        let reserve = Command::Job(job(JobChange::ReserveNext));
+        for command in [grant(), Command::Job(job(register)), offer, reserve, expire(), expire()] {
             tester.complete(&command);
         }
         for change in [JobChange::Clear, JobChange::SetPaused(false)] {

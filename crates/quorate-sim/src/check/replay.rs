@@ -40,7 +40,7 @@ use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
     BootId, Command, CommandResponse, ConfState, Core, Entry, EntryKind, Incarnation,
-    MachineLimits, Origin, Record, Rejection, StateMachine, decode_proposal, reload,
+    MachineLimits, Origin, Record, Rejection, Restriction, StateMachine, decode_proposal, reload,
 };
 use quorate::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 
@@ -103,6 +103,7 @@ pub struct LoggedRequest {
 struct SentCommand {
     command: Command,
     client: Option<NodeId>,
+    restriction: Restriction,
 }
 
 /// A member and one of its boots. Each boot numbers its proposals from 1.
@@ -305,16 +306,17 @@ impl Replay {
             // `unfinished`, because other commands do not wait for it.
             (Command::ChangeMembers(_), CommandResponse::Unfinished) => return Ok(()),
             (command, CommandResponse::Unfinished) => {
-                self.unfinished = Some(SentCommand { command, client });
+                self.unfinished = Some(SentCommand { command, client, restriction });
                 return Ok(());
             }
-            (command, _) => Some(SentCommand { command, client }),
+            (command, _) => Some(SentCommand { command, client, restriction }),
         };
 
         let origin = applied.origin.unwrap_or(origin);
         if may_apply {
             let index = entry.index;
             self.execute(index, &origin, command, &applied.response)
+                .and_then(|()| self.execute_hand_overs())
                 .map_err(|message| format!("entry {index}: {message}"))?;
         }
         if revision != self.model.revision() {
@@ -352,7 +354,7 @@ impl Replay {
         response: &CommandResponse,
     ) -> CheckOutcome {
         let client = sent.as_ref().and_then(|sent| sent.client);
-        let command = sent.map(|sent| sent.command);
+        let (command, restriction) = sent.map(|sent| (sent.command, sent.restriction)).unzip();
         match response {
             CommandResponse::Postponed | CommandResponse::Superseded => return Ok(()),
             CommandResponse::Repeated(_) | CommandResponse::Rejected(Rejection::OriginUnknown) => {
@@ -372,7 +374,7 @@ impl Replay {
 
         if let Some(command) = command.as_ref().filter(|command| changes_jobs(command)) {
             self.record_applied(origin);
-            return self.execute_job_command(command, response);
+            return self.execute_job_command(command, &restriction.unwrap_or_default(), response);
         }
 
         let op = command.and_then(Operation::of_command);

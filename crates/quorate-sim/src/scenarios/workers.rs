@@ -1,4 +1,4 @@
-//! Scenarios with the batches and the standing claims of workers.
+//! Scenarios with the batches of workers, and with hand-overs.
 
 use std::future::{pending, ready};
 use std::num::NonZeroU32;
@@ -134,7 +134,7 @@ fn a_slow_link_repeats_no_write_that_has_reached_the_log() {
     assert_eq!(scenario.applied_entries() - before, 10);
 }
 
-/// JOB-33: With 1,024 slots, a share consists of only a few batches. So about one seed in fifty
+/// JOB-24: With 1,024 slots, a share consists of only a few batches. So about one seed in fifty
 /// gives a worker less than a tenth.
 #[test]
 fn equal_workers_share_a_backlog() {
@@ -183,11 +183,13 @@ fn workers_on_all_members_share_a_flow_through_one_member() {
 
 /// JOB-26
 #[test]
-fn a_lagging_worker_that_is_gone_or_busy_delays_at_most_one_job() {
-    for (is_gone, expected) in [(true, 1), (false, 0)] {
+fn a_worker_that_is_gone_or_busy_delays_no_job() {
+    for is_gone in [true, false] {
         let scenario = Scenario::new();
-        let lagging = scenario.client("worker", "b").queue("q").work(|_| pending::<Result<()>>());
-        scenario.start(lagging.max_attempts(1).ttl(HOUR));
+        let absent = scenario.client("worker", "b").queue("q").work(|_| pending::<Result<()>>());
+        scenario.start(absent.max_attempts(1).ttl(HOUR));
+        scenario.add_jobs("a", usize::from(!is_gone));
+        scenario.run(SECOND / 10);
         let attempts = scenario.spawn_worker(&scenario.store("a"), 1);
         scenario.run(SECOND);
         if is_gone {
@@ -203,7 +205,7 @@ fn a_lagging_worker_that_is_gone_or_busy_delays_at_most_one_job() {
                 scenario.run(SECOND / 4);
             }
         }
-        assert_eq!((delayed, attempts.lock().len()), (expected, 199 + expected));
+        assert_eq!((delayed, attempts.lock().len()), (0, 200), "gone: {is_gone}");
     }
 }
 
@@ -303,7 +305,7 @@ fn only_a_worker_that_responds_receives_a_large_job_or_a_last_attempt() {
 
 /// JOB-25: the worker is paused, so only the cluster can enforce its fence.
 #[test]
-fn a_standing_claim_has_the_fence_of_its_worker() {
+fn a_hand_over_has_the_fence_of_its_worker() {
     for (is_lost, expected) in [(false, JobState::Claimed), (true, JobState::Ready)] {
         let scenario = Scenario::for_workers();
         let store = scenario.client("worker", "a");
@@ -338,25 +340,25 @@ fn a_remote_worker_fills_all_its_slots_and_no_more() {
     assert_eq!((*started.lock(), counts.claimed, counts.ready), (4_096, 4_096, 4));
 }
 
-/// JOB-25
+/// JOB-32
 #[test]
-fn workers_beyond_the_standing_claims_of_a_link_are_only_woken() {
+fn workers_beyond_the_hand_overs_of_a_link_fetch_their_jobs() {
     let scenario = Scenario::new();
     let queue = scenario.client("worker", "a").queue("q");
+    let attempts = Attempts::default();
     for _ in 0..130 {
-        let worker = queue.work(|_| pending::<Result<()>>()).ttl(HOUR);
-        scenario.cluster.spawn(async move { worker.await.unwrap() });
+        let recorded = Arc::clone(&attempts);
+        let worker = queue.work(move |job: Job| {
+            recorded.lock().push(job.attempt());
+            pending::<Result<()>>()
+        });
+        scenario.cluster.spawn(async move { worker.ttl(HOUR).await.unwrap() });
     }
     scenario.run(SECOND / 2);
-    scenario.cluster.pause_client("worker", SECOND).unwrap();
+    scenario.set_delay(MILLISECOND * 50);
     scenario.add_jobs("a", 130);
-    for (span, claimed) in [(SECOND / 2, 128), (SECOND * 2, 130)] {
-        scenario.run(span);
-        assert_eq!(
-            scenario.wait(scenario.store("a").queue("q").counts()).unwrap().claimed,
-            claimed
-        );
-    }
+    scenario.run(SECOND);
+    assert_eq!(*attempts.lock(), [1; 130]);
 }
 
 /// JOB-24

@@ -324,6 +324,10 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
             let query = TurnQuery { key: draw.key(), token: flag.then_some(revision), role };
             if kind & 0x80 == 0 { Lookup::Turn(query) } else { Lookup::AwaitTurn(query) }
         }
+        15 if kind & 0x80 != 0 => {
+            let claim = claim_command(&mut draw);
+            Lookup::AwaitHandOver { queue: claim.queue, lease: claim.lease, after: revision }
+        }
         15 => {
             let filter = LeaseFilter::default();
             Lookup::AwaitClaimEnd { lease: draw.lease(), filter, after: revision }

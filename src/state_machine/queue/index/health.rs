@@ -170,11 +170,12 @@ impl JobIndex {
         let ready = &self.queues.get(queue)?.ready;
         let first_of_priority = |(order, _): &(JobOrder, JobId)| {
             let start = JobOrder { priority: order.priority, ..JobOrder::default() };
-            ready.range((start, JobId::new())..).next()
+            ready.first_from(start)
         };
-        let firsts = std::iter::successors(first_of_priority(ready.last()?), |(order, _)| {
-            first_of_priority(ready.range(..(*order, JobId::new())).next_back()?)
-        });
+        let firsts =
+            std::iter::successors(first_of_priority(ready.last_before(None)?), |(order, _)| {
+                first_of_priority(ready.last_before(Some(*order))?)
+            });
         let (_, id) = firsts.take(SEARCHED_PRIORITIES).min_by_key(|(order, _)| order.position)?;
         let stored = view.get(&JobKey { queue, id }.of(JobPart::State(JobState::Ready)))?;
         Some((id, Duration::from_millis(now.saturating_sub(JobRecord::of(&stored).since))))

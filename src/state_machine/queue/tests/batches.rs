@@ -1,7 +1,7 @@
 //! Tests of the command that acknowledges and claims several jobs, and of standing claims.
 
 use super::*;
-use crate::state_machine::{MAX_CHANGES, Rejection};
+use crate::state_machine::{KeyIdentity, MAX_CHANGES, Rejection, Restriction};
 
 const SPENT: CommandResponse = CommandResponse::Rejected(Rejection::ClaimSpent);
 
@@ -131,5 +131,42 @@ fn no_member_accepts_a_batch_beyond_the_limits() {
         standing(1, 0),
     ] {
         decode(command).unwrap_err();
+    }
+}
+
+/// JOB-35: A key outside the scope of its lease would make each later snapshot invalid.
+#[test]
+fn an_offer_needs_a_lease_for_the_whole_queue() {
+    let mut tester = QueueTester::new(100);
+    let lease = LeaseId::new(8);
+    let scope = JobPart::State(JobState::Claimed).prefix(&directory("", "q"));
+    tester.apply(&Command::Grant { lease, ttl: 30, scope, process: None });
+    let claim = ClaimCommand { lease, offer: Some(offer(1)), ..batch(1, 0) };
+    let rejection = CommandResponse::Rejected(Rejection::LeaseNotFound(lease));
+    assert_eq!(tester.apply(&Command::Claim(claim)), rejection);
+}
+
+/// JOB-25, JOB-35
+#[test]
+fn a_worker_whose_conditions_cannot_be_stored_receives_no_hand_over() {
+    let fence = |key: &Bytes| KeyIdentity {
+        key: key.clone(),
+        create_revision: Revision::new(2),
+        lease: LEASE,
+    };
+    let [short, long] = [10, 600].map(|bytes| Bytes::from(vec![b'k'; bytes]));
+    for (key, attributes, is_handed_over) in
+        [(&short, vec![], true), (&long, vec![], false), (&short, vec![("a".into(), None)], false)]
+    {
+        let mut tester = QueueTester::new(100);
+        let put = PutCommand { lease: LEASE, ..PutCommand::new(key.clone(), Bytes::new()) };
+        tester.apply(&Command::Put(put));
+        let restriction =
+            Restriction { fences: vec![fence(key)], attributes, ..Default::default() };
+        let claim = ClaimCommand { offer: Some(offer(1)), ..batch(1, 0) };
+        tester.0.run_claim(NodeId::new(1), &claim, &restriction).unwrap();
+        tester.apply(&Command::Job(job(new_job("a", 0))));
+        let handed = tester.0.handed_jobs(&claim.queue, LEASE, Revision::default()).unwrap();
+        assert_eq!((handed.capacity, handed.jobs.len()), (1, usize::from(is_handed_over)));
     }
 }

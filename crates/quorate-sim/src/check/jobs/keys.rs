@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::model::{JobPositions, ReferenceClaim, ReferenceJob, ReferenceOutcome};
-use quorate::internals::{JobRecord, OutcomeRecord, Record, StartRecord, WorkerRecord, key_value};
+use super::model::{JobPositions, ReferenceClaim, ReferenceJob, ReferenceOutcome, WorkerName};
+use quorate::internals::{
+    FailureRecord, JobRecord, OutcomeRecord, Record, SlotsRecord, StartRecord, WorkerRecord,
+    key_value,
+};
 use quorate::queue::JobState;
 use quorate::{KeyValue, LeaseId, Revision};
 
@@ -56,7 +59,7 @@ enum QueueKey<'a> {
     Job(&'a [u8]),
     Outcome(&'a [u8]),
     Result(&'a [u8]),
-    /// The queue itself, or the error of a coalescing job, whose key has no id.
+    /// The queue itself, or a key of a coalescing job that has no id.
     Other,
 }
 
@@ -68,7 +71,7 @@ impl<'a> QueueKey<'a> {
         let name = parts.next()?;
         let kind = match (parts.next()?, parts.next()) {
             ([b'~', ..], _) | (_, None) => Self::Other,
-            (b"error", Some(id @ [b'~', ..])) if id.contains(&b'+') => Self::Other,
+            (b"error" | b"failed", Some(id @ [b'~', ..])) if id.contains(&b'+') => Self::Other,
             (b"outcome", Some(receipt)) => Self::Outcome(receipt),
             (b"result", Some(receipt)) => Self::Result(receipt),
             (_, Some(id)) => Self::Job(id),
@@ -85,6 +88,8 @@ pub struct QueueChanges {
     pub outcomes: BTreeSet<JobName>,
     /// The outcomes whose last change is a deletion.
     pub deleted_outcomes: BTreeSet<JobName>,
+    /// The last lease with which a key was written.
+    pub lease: Option<LeaseId>,
 }
 
 impl QueueChanges {
@@ -99,6 +104,7 @@ impl QueueChanges {
     fn add(&mut self, record: &Record) {
         let Some((queue, kind)) = QueueKey::parse(record.key()) else { return };
         self.queues.insert(Bytes::copy_from_slice(queue));
+        self.lease = Some(record.lease()).filter(|lease| lease.get() != 0).or(self.lease);
         match kind {
             QueueKey::Job(id) => {
                 self.jobs.insert(JobName::new(queue, id));
@@ -160,14 +166,27 @@ impl StoredJobs {
     }
 
     pub(super) fn workers(&self, queue: &[u8]) -> BTreeMap<LeaseId, WorkerRecord> {
-        let prefix = [queue, b"~worker/"].concat();
-        let keys = self.0.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
-        keys.map(|(_, kv)| (kv.lease().unwrap_or_default(), WorkerRecord::of(kv))).collect()
+        let keys = self.part(queue, "~worker/");
+        keys.map(|kv| (kv.lease().unwrap_or_default(), WorkerRecord::of(kv))).collect()
     }
 
-    pub(super) fn error_count(&self, queue: &[u8]) -> usize {
-        let prefix = [queue, b"error/"].concat();
-        self.0.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix)).count()
+    pub(super) fn slots(&self, queue: &Bytes) -> BTreeMap<WorkerName, SlotsRecord> {
+        let name = |kv: &KeyValue| (queue.clone(), kv.lease().unwrap_or_default());
+        self.part(queue, "~slots/").map(|kv| (name(kv), SlotsRecord::of(kv))).collect()
+    }
+
+    pub(super) fn reservation(&self, queue: &[u8]) -> Option<LeaseId> {
+        self.part(queue, "~reserved").next()?.lease()
+    }
+
+    pub(super) fn count(&self, queue: &[u8], part: &str) -> usize {
+        self.part(queue, part).count()
+    }
+
+    fn part(&self, queue: &[u8], part: &str) -> impl Iterator<Item = &KeyValue> {
+        let prefix = [queue, part.as_bytes()].concat();
+        let keys = self.0.range(prefix.clone()..);
+        keys.take_while(move |(key, _)| key.starts_with(&prefix)).map(|(_, kv)| kv)
     }
 
     /// Returns the outcome that the keys describe. Fails if only its result exists.
@@ -205,14 +224,12 @@ impl StoredJobs {
         let JobRecord { order, attempts, id_window, since, until, claim, options } =
             JobRecord::of(kv);
         let turn = options.turn.clone().unwrap_or_default();
-        let error = if turn.coalesces {
-            let (revision, change) = turn.joined_at;
-            let id = format!("~{:x}+{change:x}", revision.get());
-            let key = JobName::new(&name.queue, id.as_bytes()).key("error");
-            self.0.get(&key).map(KeyValue::value_bytes)
-        } else {
-            error
-        };
+        let (revision, change) = turn.joined_at;
+        let by_turn =
+            JobName::new(&name.queue, format!("~{:x}+{change:x}", revision.get()).as_bytes());
+        let get = |part| self.0.get(&if turn.coalesces { &by_turn } else { name }.key(part));
+        let error = get("error").map(KeyValue::value_bytes);
+        let failed_by = get("failed").map(FailureRecord::of).unwrap_or_default().by;
         let token = kv.create_revision();
         let lease = kv.lease().unwrap_or_default();
         Ok(Some(ReferenceJob {
@@ -233,6 +250,7 @@ impl StoredJobs {
                 at_start: order.position,
             },
             attempts,
+            failed_by,
             id_window: id_window.into(),
             since,
             until: Some(until).filter(|until| *until > 0),

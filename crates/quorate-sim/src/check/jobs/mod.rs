@@ -29,5 +29,5 @@ pub use self::calls::{
     UNDECODABLE,
 };
 pub use self::keys::{JobName, QueueChanges, StoredJobs, is_queue_key, reserved_prefix};
-pub use self::model::{ClaimEnding, ReferenceJobs, is_enqueue};
+pub use self::model::{ClaimEnding, ReferenceJobs, WorkerName, is_enqueue};
 pub use self::turns::TurnChecker;

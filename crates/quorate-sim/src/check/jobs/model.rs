@@ -7,19 +7,22 @@
 mod claims;
 mod ordering;
 mod start_times;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use bytes::Bytes;
 
+pub use self::claims::ExpectedClaim;
+pub use self::workers::WorkerName;
 use super::keys::{JobName, QueueChanges, StoredJobs};
 use crate::check::model::Position;
 use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
 use quorate::internals::{
     ClaimRef, JobChange, JobCommand, JobEffect, JobEnding, NewJob, Rejection, RetryPolicy,
-    StartRecord, VALUE_LOST, WorkerRecord,
+    SlotsRecord, StartRecord, VALUE_LOST, WorkerRecord,
 };
 use quorate::queue::JobState;
 use quorate::{LeaseId, Revision, Term};
@@ -36,7 +39,10 @@ pub struct ReferenceJobs {
     paused: BTreeSet<Bytes>,
     /// The registered workers, by the directories of their queues.
     workers: BTreeMap<Bytes, BTreeMap<LeaseId, WorkerRecord>>,
-    /// For each lease, the highest tag with which no standing claim may run (`JOB-32`).
+    slots: BTreeMap<WorkerName, SlotsRecord>,
+    /// The queues whose next job is reserved, each with the lease of the reservation.
+    reserved: BTreeMap<Bytes, LeaseId>,
+    /// For each lease, the highest tag with which no standing claim may run.
     spent_tags: BTreeMap<LeaseId, u64>,
     /// The number of positions that the model has assigned.
     position_count: u32,
@@ -72,6 +78,8 @@ pub struct ReferenceJob {
     pub outcome_ttl: u64,
     pub positions: JobPositions,
     pub attempts: u16,
+    /// The leases and the processes of the last workers that have failed the job.
+    pub failed_by: Vec<(LeaseId, u32)>,
     pub id_window: u64,
     pub since: u64,
     /// The last millisecond that the job spends in its current state, if that state has a deadline.
@@ -180,6 +188,10 @@ impl ReferenceJobs {
         model
             .workers
             .extend(content.queues.iter().map(|queue| (queue.clone(), stored.workers(queue))));
+        for queue in &content.queues {
+            model.slots.extend(stored.slots(queue));
+            model.reserved.extend(stored.reservation(queue).map(|lease| (queue.clone(), lease)));
+        }
         model.paused.extend(content.queues.into_iter().filter(|queue| stored.is_paused(queue)));
         Ok(model)
     }
@@ -220,7 +232,10 @@ impl ReferenceJobs {
             }
             match job.state {
                 JobState::Delayed => self.wait(&name, None, at),
-                JobState::Claimed => self.lose_claim(&name, ClaimEnding::TimedOut, at),
+                JobState::Claimed => {
+                    self.close_slot(&name, Some(true));
+                    self.lose_claim(&name, ClaimEnding::TimedOut, at);
+                }
                 JobState::Dead => {
                     self.rare_paths.insert(RarePath::DeadLetterExpired);
                     self.remove(&name);
@@ -236,6 +251,8 @@ impl ReferenceJobs {
     /// expired.
     pub fn end_lease(&mut self, lease: LeaseId, has_expired: bool, at: Revision) {
         self.spent_tags.remove(&lease);
+        self.slots.retain(|(_, other), _| *other != lease);
+        self.reserved.retain(|_, other| *other != lease);
         for (queue, workers) in &mut self.workers {
             let removed = workers.remove(&lease);
             if removed.is_some() {
@@ -296,7 +313,7 @@ impl ReferenceJobs {
 
     /// Executes a command that is not rejected.
     ///
-    /// `handled` contains what the state machine has changed. Only `Clear` uses it.
+    /// `handled` contains what the state machine has changed. It settles the open choices.
     pub fn execute(
         &mut self,
         command: &JobCommand,
@@ -312,6 +329,14 @@ impl ReferenceJobs {
             | JobChange::Extend { claim, .. }
             | JobChange::Release { claim, .. } => {
                 let Some(name) = self.held(queue, claim) else { return JobEffect::Unchanged };
+                match command.change {
+                    JobChange::Extend { .. } => {}
+                    JobChange::Ack { .. } => self.close_slot(&name, Some(false)),
+                    JobChange::Fail { is_permanent: false, .. } => {
+                        self.close_slot(&name, Some(true));
+                    }
+                    _ => self.close_slot(&name, None),
+                }
                 self.change_claim(&name, &command.change, at);
                 true
             }
@@ -336,6 +361,7 @@ impl ReferenceJobs {
                 self.workers.entry(queue.clone()).or_default().insert(*lease, *worker);
                 true
             }
+            JobChange::ReserveNext => self.reserve_next(queue, handled.lease),
             JobChange::Retry { id } => self.retry(&JobName::new(queue, id), at),
             JobChange::Clear => self.clear(queue, handled, at),
             JobChange::ClearOutcomes { receipts } => self.clear_outcomes(queue, receipts, handled),
@@ -377,6 +403,7 @@ impl ReferenceJobs {
                 at_start: position,
             },
             attempts: 0,
+            failed_by: Vec::new(),
             id_window: if new.id.is_empty() { 0 } else { new.id_window.into() },
             since: self.now,
             until: self.end_of(new.delay),
@@ -441,6 +468,7 @@ impl ReferenceJobs {
 
     fn cancel(&mut self, name: &JobName, at: Revision) {
         if self.jobs[name].is_unfinished() {
+            self.close_slot(name, None);
             self.end_claim(name, ClaimEnding::Cancelled, at);
             self.enter(name, JobState::Done, 0);
             self.finish(name, JobEnding::Cancelled, Bytes::new(), at);
@@ -574,6 +602,7 @@ impl ReferenceJobs {
 
     /// Sets the outcome of a job that has just ended, and lets the next job of its key continue.
     fn finish(&mut self, name: &JobName, ending: JobEnding, result: Bytes, at: Revision) {
+        self.edit(name).failed_by.clear();
         self.set_outcome(name, Some(ending), result);
         if let Some(next) = self.sharing_key(name).first()
             && self.jobs[next].state == JobState::Blocked
@@ -684,8 +713,20 @@ impl ReferenceJobs {
             expect_equal("the pause of", queue, &stored.is_paused(queue), &self.is_paused(queue))?;
             let workers = self.workers.get(queue).cloned().unwrap_or_default();
             expect_equal("the workers of", queue, &stored.workers(queue), &workers)?;
+            let slots = self.slots.iter().filter(|(worker, _)| worker.0 == queue);
+            let slots = slots.map(|(worker, record)| (worker.clone(), record.clone())).collect();
+            expect_equal("the slots of", queue, &stored.slots(queue), &slots)?;
+            let reserved = self.reserved.get(queue).copied();
+            expect_equal("the reservation of", queue, &stored.reservation(queue), &reserved)?;
+            let failed = self.of_queue(queue).filter(|(_, job)| !job.failed_by.is_empty()).count();
+            expect_equal("the failed jobs of", queue, &stored.count(queue, "failed/"), &failed)?;
             let errors = self.of_queue(queue).filter(|(_, job)| job.error.is_some()).count();
-            expect_equal("the number of errors in", queue, &stored.error_count(queue), &errors)?;
+            expect_equal(
+                "the number of errors in",
+                queue,
+                &stored.count(queue, "error/"),
+                &errors,
+            )?;
         }
         Ok(())
     }

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::keys::{JobName, QueueChanges, StoredJobs};
+use super::model::ExpectedClaim;
 use super::model::new_job_name;
 use crate::checker::CheckOutcome;
 use quorate::Revision;
-use quorate::internals::{ClaimedJob, JobChange, JobCommand, JobResponse};
+use quorate::internals::{JobChange, JobCommand, JobResponse};
 use quorate::queue::JobState;
 
 /// The history of each ordering key, by the directory of its queue and the key.
@@ -65,12 +66,12 @@ impl TurnChecker {
     }
 
     /// Checks a claim. `before` contains the jobs before its revision.
-    pub fn check_claim(&mut self, job: &ClaimedJob, before: &StoredJobs) -> CheckOutcome {
-        let (Some(name), Some(key)) = (JobName::of_key(job.value.key()), &job.ordering_key) else {
-            return Ok(());
-        };
+    pub fn check_claim(&mut self, claimed: &ExpectedClaim, before: &StoredJobs) -> CheckOutcome {
+        let ExpectedClaim { name, job } = claimed;
+        let (Some(key), Some(claim)) = (&job.ordering_key, job.claim) else { return Ok(()) };
         let history = self.history(&name.queue, key);
-        let claim = TurnClaim { name, value: job.value.value_bytes(), token: job.token };
+        let value = job.value.clone().unwrap_or_default();
+        let claim = TurnClaim { name: name.clone(), value, token: claim.token };
         history.check_claim(claim, |last| before.token(&last.name) == Some(last.token))
     }
 

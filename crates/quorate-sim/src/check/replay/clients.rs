@@ -157,7 +157,6 @@ impl ReplayedClients {
         }
         // A standing claim has no origin either. The model of the jobs checks that it runs once.
         if matches!(command, Command::Claim(claim) if claim.is_standing) {
-            self.paths.push(RarePath::StandingClaimRelayed);
             return Ok(());
         }
         self.check_stamp(stamp, response)

@@ -7,14 +7,14 @@
 use bytes::Bytes;
 
 use super::Replay;
-use crate::check::jobs::{QueueChanges, ReferenceJobs, is_enqueue, is_queue_key};
+use crate::check::jobs::{QueueChanges, ReferenceJobs, WorkerName, is_enqueue, is_queue_key};
 use crate::check::model::{Change, Model};
 use crate::checker::CheckOutcome;
 use crate::history::{CallResponse, Operation};
 use quorate::internals::{
     ClaimCommand, ClaimResponse, Command, CommandResponse, JobChange, JobCommand, JobResponse,
-    OpCommand, OpCommandResponse, Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
-    reload,
+    OpCommand, OpCommandResponse, Record, Rejection, Restriction, SlotsRecord, StateMachine,
+    TxnCommand, TxnCommandResponse, key_value, reload,
 };
 use quorate::{LeaseId, Revision, Term};
 
@@ -70,8 +70,12 @@ impl Replay {
             return Ok(());
         }
         let at = self.model.revision().next();
-        let left = self.jobs.pass_deadlines(&self.written_jobs(at), at);
-        self.adopt_revision(at)?;
+        let is_hand_over = self.handed_to(at).is_some();
+        let written = if is_hand_over { QueueChanges::default() } else { self.written_jobs(at) };
+        let left = self.jobs.pass_deadlines(&written, at);
+        if !is_hand_over {
+            self.adopt_revision(at)?;
+        }
         // A tick must handle all due jobs, unless it has reached the limit of changes for one
         // entry.
         if let Some(name) = left
@@ -80,6 +84,46 @@ impl Replay {
             return Err(format!("job invariant 1: a tick leaves {name:?}, which is due"));
         }
         Ok(())
+    }
+
+    /// Executes the hand-overs with which an entry has ended, and the withdrawals of the workers
+    /// that may claim no more.
+    pub(super) fn execute_hand_overs(&mut self) -> CheckOutcome {
+        while let Some((worker, is_withdrawn)) = self.handed_to(self.model.revision().next()) {
+            let now = self.model.revision();
+            let leases = self.machine.as_ref().expect("it has applied the entry").leases();
+            let may_claim = leases.get(worker.1).is_some_and(|lease| leases.is_alive(lease))
+                && self.jobs.fences_of(&worker).iter().all(|fence| {
+                    let found = self.model.get(&fence.key, now);
+                    found.is_some_and(|kv| kv.create == fence.create_revision)
+                });
+            let wrong = |cause| format!("job invariant 1: wrong hand-over to {worker:?}: {cause}");
+            if may_claim == is_withdrawn {
+                return Err(wrong("its lease and its fences say otherwise"));
+            }
+            if is_withdrawn {
+                self.jobs.withdraw(&worker);
+            } else {
+                let claimed = self.jobs.hand_over(&worker, now.next()).map_err(wrong)?;
+                self.turns.check_claim(&claimed, &self.stored_jobs)?;
+            }
+            self.adopt_revision(now.next())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the worker for which a revision begins a claim, or whose slots are all that it
+    /// changes. The flag is set in the second case.
+    fn handed_to(&self, at: Revision) -> Option<(WorkerName, bool)> {
+        let records = self.records_at(at);
+        let written = QueueChanges::of(&records);
+        let worker = (written.queues.first()?.clone(), written.lease?);
+        let puts = |part: &str| {
+            let prefix = [&worker.0[..], part.as_bytes()].concat();
+            records.iter().any(|record| !record.is_tombstone() && record.key().starts_with(&prefix))
+        };
+        let is_withdrawn = records.len() == 1 && puts("~slots/");
+        (is_withdrawn || puts("claimed/")).then_some((worker, is_withdrawn))
     }
 
     /// Executes an entry that states the wall time.
@@ -106,11 +150,12 @@ impl Replay {
     pub(super) fn execute_job_command(
         &mut self,
         command: &Command,
+        restriction: &Restriction,
         response: &CommandResponse,
     ) -> CheckOutcome {
         let at = self.model.revision().next();
         let commands = match command {
-            Command::Claim(claim) => return self.execute_claim(claim, response),
+            Command::Claim(claim) => return self.execute_claim(claim, restriction, response),
             Command::Job(job) => vec![job],
             Command::Txn(txn) => self.model.chosen_jobs(txn),
             _ => Vec::new(),
@@ -163,6 +208,7 @@ impl Replay {
     fn execute_claim(
         &mut self,
         command: &ClaimCommand,
+        restriction: &Restriction,
         response: &CommandResponse,
     ) -> CheckOutcome {
         let is_spent = self.jobs.is_spent(command);
@@ -172,7 +218,7 @@ impl Replay {
             CommandResponse::Claimed(actual)
                 if !is_spent && self.model.has_lease(command.lease) =>
             {
-                self.execute_batch(command, actual)?
+                self.execute_batch(command, restriction, actual)?
             }
             _ => false,
         };
@@ -187,6 +233,7 @@ impl Replay {
     fn execute_batch(
         &mut self,
         command: &ClaimCommand,
+        restriction: &Restriction,
         actual: &ClaimResponse,
     ) -> Result<bool, String> {
         if command.is_standing {
@@ -206,22 +253,37 @@ impl Replay {
             acks.push(was_held);
         }
 
+        let at = self.model.revision().next();
+        let was_returned = self.jobs.take_back(command, at);
+        if was_returned {
+            self.adopt_revision(at)?;
+        }
+        // No rule specifies the number that identifies a process.
+        let at = self.model.revision().next();
+        let name = format!("~slots/{:x}", command.lease.get());
+        let key = [&command.queue[..], name.as_bytes()].concat();
+        let written = self.records_at(at).into_iter().find(|record| record.key() == key);
+        let process = written.map(|record| SlotsRecord::of(&key_value(record)).process);
+        let has_changed = self.jobs.offer(command, restriction, process, acks.contains(&true));
+        if has_changed {
+            self.adopt_revision(at)?;
+        }
+
         let max_jobs = command.max_jobs.min((max_changes / RELEASE_CHANGES).max(1));
         let mut jobs = Vec::new();
         while jobs.len() < max_jobs && has_room(&self.model) {
             let at = self.model.revision().next();
             let claimed = actual.jobs.get(jobs.len());
-            if let Some(claimed) = claimed {
-                self.turns.check_claim(claimed, &self.stored_jobs)?;
-            }
             let Some(expected) = self.jobs.claim(command, &jobs, at) else { break };
             if !claimed.is_some_and(|claimed| expected.matches(claimed)) {
                 return Ok(false);
             }
+            self.turns.check_claim(&expected, &self.stored_jobs)?;
             self.adopt_revision(at)?;
             jobs.push(expected);
         }
-        let ready = self.jobs.claimable(&command.queue).count();
+        let next = self.jobs.next_job_of(command);
+        let ready = next.map_or(0, |_| self.jobs.claimable(&command.queue).count());
         Ok(actual.acks == acks && actual.jobs.len() == jobs.len() && actual.ready == ready)
     }
 

@@ -4,7 +4,8 @@ use super::*;
 use crate::base::ids::LeaseId;
 use crate::error::ErrorKind;
 use crate::mvcc::RangeSet;
-use crate::state_machine::queue::{ClaimCommand, JobChange, JobCommand, KeyTerms, NewJob};
+use crate::state_machine::COMMAND_HEADER_BYTES;
+use crate::state_machine::queue::{ClaimCommand, JobChange, JobCommand, NewJob};
 use crate::state_machine::reserved::ReservedKind;
 
 type Waiter = oneshot::Receiver<Result<Response>>;
@@ -27,9 +28,11 @@ impl SingleMember {
         }));
     }
 
-    fn leave_claim(&mut self, tag: u64, max_jobs: usize) -> Waiter {
-        let claim = Command::Claim(ClaimCommand { tag, is_standing: true, ..batch(max_jobs) });
-        let waiter = self.submit(Request::standing_claim(claim.encode()));
+    /// Waits like the worker of a client of the first release.
+    fn leave_claim(&mut self, tag: u64) -> Waiter {
+        let claim = Command::Claim(ClaimCommand { tag, is_standing: true, ..batch(1) });
+        let body = claim.encode().freeze().slice(COMMAND_HEADER_BYTES..);
+        let waiter = self.submit(Request::lookup(Lookup::StandingClaim(body)));
         self.run_once(|_, _| ());
         waiter
     }
@@ -49,52 +52,16 @@ fn job(change: JobChange) -> Command {
     Command::Job(JobCommand { queue: ReservedKind::Queue.directory(b"q").unwrap(), change })
 }
 
-fn claimed_jobs(waiter: Waiter) -> usize {
-    assert!(waiter.has_message(), "the claim has no response");
-    match waiter.recv().unwrap() {
-        Ok(Response::Applied(CommandResponse::Claimed(claimed))) => claimed.jobs.len(),
-        other => panic!("{other:?}"),
-    }
-}
-
-/// JOB-9, JOB-25, JOB-26
+/// JOB-33
 #[test]
-fn jobs_are_handed_to_the_first_workers_in_the_commit_that_adds_them() {
+fn a_standing_claim_is_answered_when_a_job_is_ready_or_its_tag_is_spent() {
     let mut member = SingleMember::filled(0, b"").with_room();
-    let [first, second, third] = [1, 2, 3].map(|tag| member.leave_claim(tag, 2));
-    let enqueues = [(); 3].map(|()| member.start(&job(JobChange::Enqueue(NewJob::default()))));
-    member.iterations_until(|| enqueues[0].has_message());
-    assert_eq!([first, second].map(claimed_jobs), [2, 1]);
-    member.run_until_idle();
-    assert!(!third.has_message());
-}
-
-/// JOB-25
-#[test]
-fn no_claim_follows_an_enqueue_that_adds_no_ready_job() {
-    let ordering = Some(Box::new(KeyTerms { key: "k".into(), ..KeyTerms::default() }));
-    let delayed =
-        NewJob { id: "a".into(), delay: 9_000, ordering: ordering.clone(), ..NewJob::default() };
-    for (new, is_paused) in [
-        (NewJob { delay: 9_000, ..NewJob::default() }, false),
-        (NewJob { id: "a".into(), ..NewJob::default() }, false),
-        (NewJob { ordering, ..NewJob::default() }, false),
-        (NewJob { max_len: Some(1), ..NewJob::default() }, false),
-        (NewJob::default(), true),
-    ] {
-        let mut member = SingleMember::filled(0, b"").with_room();
-        member.write(&job(JobChange::Enqueue(delayed.clone())));
-        member.write(&job(JobChange::SetPaused(is_paused)));
-        let waiter = member.leave_claim(1, 1);
-        member.write(&job(JobChange::Enqueue(new.clone())));
-        member.run_until_idle();
-        assert!(!waiter.has_message(), "{new:?}");
-
-        member.write(&job(JobChange::Retry { id: "a".into() }));
-        member.write(&job(JobChange::SetPaused(false)));
-        member.run_until_idle();
-        assert_eq!(claimed_jobs(waiter), 1);
-    }
+    let [spent, waiting] = [1, 2].map(|tag| member.leave_claim(tag));
+    member.write(&job(JobChange::Unclaim { lease: LEASE, tag: 1 }));
+    member.run_until_next_check();
+    assert!(spent.has_message() && !waiting.has_message());
+    member.enqueue(b"q");
+    assert!(waiting.has_message() && matches!(waiting.recv(), Ok(Ok(Response::Done))));
 }
 
 /// JOB-9

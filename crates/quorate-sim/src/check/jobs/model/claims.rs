@@ -1,4 +1,4 @@
-//! The acks and the claims of a batch (`JOB-24`), and standing claims (`JOB-25`, `JOB-32`).
+//! The acks and the claims of a batch (`JOB-24`), and the standing claims of format 1.
 
 use bytes::Bytes;
 
@@ -9,13 +9,13 @@ use quorate::queue::JobState;
 use quorate::{LeaseId, Revision};
 
 const MAX_BATCH_BYTES: usize = 1 << 20;
-const MAX_STANDING_BYTES: usize = 128 << 10;
+pub(super) const MAX_STANDING_BYTES: usize = 128 << 10;
 
 /// A job that a claim must return.
 #[derive(Debug)]
 pub struct ExpectedClaim {
-    name: JobName,
-    job: ReferenceJob,
+    pub name: JobName,
+    pub job: ReferenceJob,
 }
 
 impl ReferenceJobs {
@@ -39,19 +39,16 @@ impl ReferenceJobs {
         earlier: &[ExpectedClaim],
         token: Revision,
     ) -> Option<ExpectedClaim> {
-        let ClaimCommand { ref queue, lease, tag, time_limit, policy, .. } = *command;
-        let claimable = self.claimable(queue);
-        let (name, job) =
-            claimable.min_by_key(|(_, job)| (job.priority, job.positions.in_queue))?;
-        let mut next = ExpectedClaim { name: name.clone(), job: job.clone() };
-        let ReferenceJob { attempts, priority, since: ready_since, .. } = next.job;
+        let worker = (command.queue.clone(), command.lease);
+        let name = self.next_job_of(command)?;
+        if command.offer.is_some() && !self.has_free_slot(&worker) {
+            return None;
+        }
+        let next = ExpectedClaim { job: self.jobs[&name].clone(), name };
         let bytes: usize = earlier.iter().chain([&next]).map(ExpectedClaim::bytes).sum();
-        if command.is_standing {
-            if bytes > MAX_STANDING_BYTES || attempts + 1 >= policy.max_attempts {
-                self.rare_paths.insert(RarePath::StandingClaimDeclined);
-                return None;
-            }
-            self.rare_paths.insert(RarePath::JobHandedOver);
+        let is_last = next.job.attempts + 1 >= command.policy.max_attempts;
+        if command.is_standing && (bytes > MAX_STANDING_BYTES || is_last) {
+            return None;
         }
         if !earlier.is_empty() {
             if bytes > MAX_BATCH_BYTES || command.max_bytes.is_some_and(|max| bytes > max) {
@@ -62,14 +59,34 @@ impl ReferenceJobs {
         if !command.acks.is_empty() {
             self.rare_paths.insert(RarePath::AckBatched);
         }
+        Some(self.begin_claim(command, next.name, token))
+    }
 
-        let job = self.enter(&next.name, JobState::Claimed, time_limit);
-        job.claim = Some(ReferenceClaim { token, lease, tag, policy, ready_since });
-        next.job = job.clone();
-        if let Some(history) = self.history(&next.name) {
+    pub(super) fn begin_claim(
+        &mut self,
+        command: &ClaimCommand,
+        name: JobName,
+        token: Revision,
+    ) -> ExpectedClaim {
+        let ClaimCommand { lease, tag, time_limit, policy, .. } = *command;
+        let ReferenceJob { attempts, priority, since: ready_since, .. } = self.jobs[&name];
+        self.reserved.remove(&name.queue);
+        if let Some(history) = self.history(&name) {
             history.claims.push(ClaimHistory { token, lease, attempts, priority, end: None });
         }
-        Some(next)
+        let job = self.enter(&name, JobState::Claimed, time_limit);
+        job.claim = Some(ReferenceClaim { token, lease, tag, policy, ready_since });
+        ExpectedClaim { job: job.clone(), name }
+    }
+
+    /// Returns the first ready job that the consumer of `command` may take.
+    pub fn next_job_of(&self, command: &ClaimCommand) -> Option<JobName> {
+        if command.offer.is_some() {
+            return self.next_job(&(command.queue.clone(), command.lease), true);
+        }
+        let ready = self.claimable(&command.queue);
+        let first = ready.min_by_key(|(_, job)| (job.priority, job.positions.in_queue));
+        first.map(|(name, _)| name.clone())
     }
 
     /// Returns whether `command` is a standing claim that must not run.

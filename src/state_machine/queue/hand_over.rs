@@ -1,0 +1,213 @@
+//! The hand-over: the entry that makes a job ready also claims it for a worker (`workers.rs`).
+//!
+//! Each claim of a worker *offers* its slots, and the offer stays until the next one. The worker
+//! learns of handed jobs by a read, which it can repeat on any member.
+//!
+//! The worker may have frozen unnoticed, or have a slow link. So it must claim a last attempt and a
+//! large job itself. Its member wakes it for these (`node/driver/job_waiters.rs`).
+
+use bytes::Bytes;
+use twox_hash::XxHash3_64;
+
+use super::claim::{MAX_STANDING_BYTES, batch_bytes};
+use super::index::ReadyRetry;
+use super::record::{JobKey, JobPart, JobRecord, SlotsRecord};
+use super::workers::Worker;
+use super::{ClaimCommand, ClaimedJob, JobAck};
+use crate::base::codec::impl_encode;
+use crate::base::ids::{LeaseId, NodeId, Revision};
+use crate::state_machine::unfinished::LOOKUP_COST;
+use crate::state_machine::{Restriction, StateMachine};
+
+/// The tag of the claims of a hand-over. No request has it.
+pub const HAND_OVER_TAG: u64 = 0;
+
+/// What a worker says about its slots, with each of its claims.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlotOffer {
+    /// The concurrency, or 0 if the worker withdraws.
+    pub slots: u16,
+    /// The number of claims that the worker can hold. It lacks the slots whose work has outlived
+    /// its claim.
+    pub capacity: u16,
+    pub accepts_hand_over: bool,
+    /// A job of [`HandedJobs::unread`]. The command releases it before it claims.
+    pub returned: Option<JobAck>,
+}
+
+/// What has happened to a worker after a revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HandedJobs {
+    /// The worker has now learned of all hand-overs up to this revision.
+    pub revision: Revision,
+    /// See [`SlotsRecord::capacity`].
+    pub capacity: u16,
+    pub jobs: Vec<ClaimedJob>,
+    /// The jobs whose values this member has only on disk. The worker returns them with a claim,
+    /// because a claim can wait for a disk and for a repair.
+    pub unread: Vec<JobAck>,
+}
+
+impl_encode!(struct SlotOffer { slots, capacity, accepts_hand_over, returned });
+impl_encode!(struct HandedJobs { revision, capacity, jobs, unread });
+
+impl HandedJobs {
+    /// Reduces the response to the name of its first job. The next request returns the others.
+    pub fn shorten(&mut self) {
+        let names = std::mem::take(&mut self.jobs).into_iter().filter_map(|job| {
+            let id = Bytes::copy_from_slice(JobKey::parse(job.value.key())?.0.id);
+            Some(JobAck { id, token: job.token })
+        });
+        let first = names.chain(self.unread.drain(..)).min_by_key(|job| job.token);
+        self.revision = first.as_ref().map_or(self.revision, |job| job.token);
+        self.unread.extend(first);
+    }
+}
+
+impl StateMachine {
+    /// Stores the offer of a command that `member` has proposed.
+    pub(super) fn store_offer(
+        &mut self,
+        member: NodeId,
+        command: &ClaimCommand,
+        offer: &SlotOffer,
+        restriction: &Restriction,
+        has_acked: bool,
+    ) {
+        let ClaimCommand { ref queue, lease, time_limit, policy, .. } = *command;
+        let stored = self.jobs.worker(queue, lease).map(|worker| worker.record);
+        let record = match stored {
+            None if offer.slots == 0 => return,
+            Some(stored) if offer.slots == 0 => {
+                SlotsRecord { slots: 0, capacity: 0, ..stored.clone() }
+            }
+            _ => {
+                let failed = stored.filter(|_| !has_acked);
+                // Each reader of the queue can read the record, so it must not contain attributes.
+                let accepts = offer.accepts_hand_over && restriction.attributes.is_empty();
+                SlotsRecord {
+                    slots: offer.slots,
+                    capacity: offer.capacity.min(offer.slots),
+                    process: self.process_of(member, lease),
+                    streak: failed.map_or(0, |record| record.streak),
+                    failed_at: failed.map_or(0, |record| record.failed_at),
+                    time_limit,
+                    policy,
+                    fences: accepts.then(|| restriction.fences.clone()),
+                }
+                .pinned()
+            }
+        };
+        if stored != Some(&record) {
+            self.change_jobs(0, |step| step.put_slots(queue, lease, &record));
+        }
+    }
+
+    /// Identifies the process of a worker. Clients with one name and one address count as one.
+    fn process_of(&self, member: NodeId, lease: LeaseId) -> u32 {
+        let lease = self.leases().get(lease).expect("the claim has checked its lease");
+        let seed = if lease.owner.is_empty() { member.get() } else { 0 };
+        let name = XxHash3_64::oneshot_with_seed(seed, &lease.owner);
+        (XxHash3_64::oneshot_with_seed(name, &lease.address) >> u32::BITS) as u32
+    }
+
+    /// Hands over the jobs of the queues in which this entry has made a job ready.
+    ///
+    /// `written_before` is the number of written records before the entry.
+    pub(in crate::state_machine) fn hand_over_jobs(&mut self, written_before: usize) {
+        let max_written = written_before + self.limits.max_changes;
+        for queue in self.jobs.take_supplied_queues() {
+            while self.unfinished.is_none() && self.mvcc.written() < max_written {
+                let has_changed = self.hand_over_next(&queue);
+                if !has_changed {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Hands over one job, or closes the slots of a worker that may claim no more. Returns false if
+    /// it does neither.
+    fn hand_over_next(&mut self, queue: &Bytes) -> bool {
+        let now = self.leases().clock().now;
+        // A last attempt must not hold up the jobs after it.
+        let job_of = |worker: Worker<'_>| {
+            let filter = |retry: &ReadyRetry| !worker.record.policy.is_last_attempt(retry.attempts);
+            Some((worker.lease, self.jobs.next_job(now, queue, worker, filter)?))
+        };
+        let candidates = self.jobs.candidates(queue, self.mvcc.revision());
+        let Some((lease, id)) = candidates.into_iter().find_map(job_of) else { return false };
+        let worker = self.jobs.worker(queue, lease).expect("it is a candidate");
+        let SlotsRecord { time_limit, policy, fences: Some(ref fences), .. } = *worker.record
+        else {
+            return false;
+        };
+
+        let view = self.mvcc.view();
+        self.examined += (1 + fences.len()) * LOOKUP_COST;
+        let value_key = JobKey { queue, id }.buffered(JobPart::Value);
+        // The more jobs a worker has, the more of them can still be on their way to it.
+        let max_bytes = MAX_STANDING_BYTES / (worker.claim_count() + 1);
+        let is_small = view.get(&value_key).is_some_and(|value| batch_bytes(&value) <= max_bytes);
+        if !is_small || policy.is_last_attempt(0) {
+            return false;
+        }
+        let may_claim = self.state.leases.check_attachable(&value_key, lease).is_ok()
+            && fences.iter().all(|fence| view.get(&fence.key).is_some_and(|kv| fence.matches(&kv)));
+        if !may_claim {
+            // The worker then offers its slots again, and learns the error from that command.
+            let record = SlotsRecord { slots: 0, capacity: 0, ..worker.record.clone() };
+            self.change_jobs(0, |step| step.put_slots(queue, lease, &record));
+            return true;
+        }
+
+        let id = Vec::from(id);
+        let queue = queue.clone();
+        let tag = HAND_OVER_TAG;
+        let command = ClaimCommand { queue, lease, tag, time_limit, policy, ..Default::default() };
+        self.jobs.note_worker_change(&command.queue, lease);
+        self.change_jobs(0, |step| step.claim(&command, &id, 0)).is_some()
+    }
+
+    /// Returns what has happened to a worker after a revision, or `None` if nothing has.
+    pub fn handed_jobs(&self, queue: &[u8], lease: LeaseId, after: Revision) -> Option<HandedJobs> {
+        let worker = self.jobs.worker(queue, lease)?;
+        let capacity = worker.record.capacity;
+        let mut handed = HandedJobs { revision: after, capacity, ..HandedJobs::default() };
+        let view = self.mvcc.view();
+        let mut bytes = 0;
+        for key in self.jobs.handed_claims(lease, after).filter(|key| key.starts_with(queue)) {
+            let claim = view.get(key).expect("the index has only live keys");
+            let (job, _) = JobKey::parse(key).expect("the index has only the keys of jobs");
+            let token = claim.create_revision();
+            // An extension writes the record of an earlier claim again.
+            let value = view.get(&job.buffered(JobPart::Value)).filter(|_| token > after);
+            let Some(value) = value else { continue };
+            bytes += batch_bytes(&value);
+            if bytes > MAX_STANDING_BYTES && handed.revision > after {
+                return Some(handed);
+            }
+            handed.revision = token;
+            // Only a faulty request has the tag of a hand-over, and so a larger job.
+            if value.lacks_value() || bytes > MAX_STANDING_BYTES {
+                handed.unread.push(JobAck { id: Bytes::copy_from_slice(job.id), token });
+            } else {
+                handed.jobs.push(ClaimedJob::new(token, value, &JobRecord::of(&claim)));
+            }
+        }
+        handed.revision = handed.revision.max(worker.changed_at);
+        (handed.revision > after).then_some(handed)
+    }
+
+    /// Returns the workers that should claim the next `jobs` ready jobs, the best one first.
+    ///
+    /// The list includes all workers with the same share as the last one, because any of them may
+    /// have died unnoticed.
+    pub fn chosen_workers(&self, now: u64, queue: &[u8], jobs: usize) -> Vec<LeaseId> {
+        let mut workers = self.jobs.candidates(queue, self.mvcc.revision());
+        workers.retain(|worker| self.jobs.next_job(now, queue, *worker, |_| true).is_some());
+        let last_share = workers.iter().take(jobs).next_back().map(Worker::share);
+        let chosen = workers.iter().take_while(|worker| Some(worker.share()) <= last_share);
+        chosen.map(|worker| worker.lease).collect()
+    }
+}

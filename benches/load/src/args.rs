@@ -18,7 +18,7 @@ Workloads:
   put get-lin get-ser get-under-writes range count txn-cas transact delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   watch-late cache-read group-join group-join-kept
-  hot-counter hot-counter-burst hot-counter-locked
+  hot-counter hot-counter-burst hot-counter-locked overload
   acquire release next-invoice lock-pass (with --via followers)
   lease lease-expiry idle-sessions mutex jobs idle-jobs failover
   lock-cycle lock-try lock-write lock-release-write one-lock-write one-lock-release-write
@@ -29,7 +29,7 @@ Workloads:
   noisy (with --features tcp)
   sick-leader (with --features tcp --members 3 --network processes --via followers)
   with --via clients: put get-lin mutex jobs idle-clients idle-sessions failover soak
-    hot-counter to hot-counter-locked, and lock-cycle to one-lock-release-write";
+    hot-counter to overload, and lock-cycle to one-lock-release-write";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
 #[derive(Clone, Debug, Parser)]
@@ -75,7 +75,8 @@ pub(crate) struct LoadOptions {
     /// How the writers of the watch workloads run
     #[arg(long, default_value = "callers")]
     pub(crate) writers: WriterKind,
-    /// Puts per second in the paced watch workloads, or jobs per second in `soak --via clients`
+    /// Puts per second in the paced watch workloads, requests in `overload`, or jobs in
+    /// `soak --via clients`
     #[arg(long, default_value_t = 100.0)]
     pub(crate) rate: f64,
     /// The size of each value in bytes
@@ -345,7 +346,9 @@ impl LoadOptions {
             return Err("--etcd requires --via clients");
         }
         let needs_tls = |name: &String| {
-            name != "jobs" && CycleLoad::named(name).is_none() && CounterLoad::named(name).is_none()
+            !["jobs", crate::overload::WORKLOAD].contains(&name.as_str())
+                && CycleLoad::named(name).is_none()
+                && CounterLoad::named(name).is_none()
         };
         if has_clients && self.without_tls && self.workloads.iter().any(needs_tls) {
             return Err("--via clients --without-tls supports only jobs, hot counters and cycles");

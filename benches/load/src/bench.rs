@@ -72,6 +72,9 @@ impl Bench {
         if let Some(load) = CycleLoad::named(workload) {
             return self.lock_cycles(workload, load);
         }
+        if workload == crate::overload::WORKLOAD {
+            return crate::overload::measure(&self.options, &self.cluster.stores()?);
+        }
         if let Some(load) = CounterLoad::named(workload) {
             return self.hot_counter(workload, load);
         }

@@ -57,6 +57,7 @@
 //! describes the hot counter, and `views.rs` the workloads of groups, late watchers and caches.
 //! `single_calls.rs` describes `acquire`, `release`, `next-invoice` and `lock-pass`.
 //! `sick_leader.rs` describes `sick-leader`.
+//! `overload.rs` describes `overload`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -88,6 +89,7 @@ mod log_time;
 mod machine;
 mod members;
 mod messages;
+mod overload;
 mod pacer;
 mod processes;
 mod report;

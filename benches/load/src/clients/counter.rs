@@ -5,7 +5,7 @@ use crate::BoxResult;
 use crate::args::LoadOptions;
 use crate::counter::{self, CounterLoad};
 
-pub(super) fn measure(name: &str, load: CounterLoad, options: &LoadOptions) -> BoxResult<()> {
+pub(super) fn measure(name: &str, options: &LoadOptions) -> BoxResult<()> {
     let mut cluster = ServerCluster::start(options, None)?;
     let leader = cluster.leader()?;
     for at in 0..options.members {
@@ -14,7 +14,11 @@ pub(super) fn measure(name: &str, load: CounterLoad, options: &LoadOptions) -> B
     for connections in &options.connections {
         let connect = |number| cluster.connect(options, (leader + number) % options.members);
         let stores = (0..*connections).map(connect).collect::<BoxResult<Vec<_>>>()?;
-        counter::measure(name, load, options, &stores, || cluster.counter(leader, "last_index"))?;
+        let last_index = || cluster.counter(leader, "last_index");
+        match CounterLoad::named(name) {
+            Some(load) => counter::measure(name, load, options, &stores, last_index)?,
+            None => crate::overload::measure(options, &stores)?,
+        }
     }
     Ok(())
 }

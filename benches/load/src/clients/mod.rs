@@ -74,8 +74,8 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
     if let Some(load) = CycleLoad::named(workload) {
         return locks::measure(workload, load, options);
     }
-    if let Some(load) = CounterLoad::named(workload) {
-        return counter::measure(workload, load, options);
+    if CounterLoad::named(workload).is_some() || workload == crate::overload::WORKLOAD {
+        return counter::measure(workload, options);
     }
     if workload == "idle-sessions" {
         let bench = ClientBench { options, etcd: None };

@@ -98,6 +98,11 @@ pub enum Isolation {
 /// `transact` take turns, and only for the keys that their [isolation](Isolation) checks. A call
 /// that competes with other writes can run out of attempts.
 ///
+/// If requests arrive faster than a key can commit, drop them at their deadlines. The newest calls
+/// then get most turns, so the key keeps serving callers that still wait, and a patient call
+/// commits too. The callers of a member that commits much more slowly than the others get a turn
+/// only about a sixteenth of the time.
+///
 /// The timeout applies to each read and each commit separately. It also limits each wait for a
 /// turn, after which the call continues. If the request is dropped, the function does not run
 /// again. An attempt that was submitted may still commit.
@@ -186,13 +191,23 @@ where
         timeout: None,
         is_blocking: false,
     }));
-    let attempts = run_attempts(store.clone(), Arc::clone(&options), body);
+    let attempts = {
+        let store = store.clone();
+        let options = Arc::clone(&options);
+        async move {
+            let mut turn = CallTurn::new(&store);
+            let result = run_attempts(&store, &options, &mut turn, body).await;
+            turn.has_ended = true;
+            result
+        }
+    };
     Transact { store: store.clone(), options, attempts: Some(Box::pin(attempts)) }
 }
 
 async fn run_attempts<F, T, E>(
-    store: Store,
-    options: Arc<Mutex<TransactOptions>>,
+    store: &Store,
+    options: &Mutex<TransactOptions>,
+    turn: &mut CallTurn<'_>,
     body: F,
 ) -> Result<TransactResponse<T>, E>
 where
@@ -201,14 +216,13 @@ where
 {
     let TransactOptions { isolation, max_attempts, skips_reserved, timeout, .. } = *options.lock();
     let max_attempts = max_attempts.max(1);
-    let mut turn = CallTurn::new(&store);
     let mut has_conflicted = false;
     for attempts in 1..=max_attempts {
         if has_conflicted {
             turn.wait(timeout).await?;
         }
         let started_at = store.now();
-        let mut tx = Transaction::new(&store, timeout)?;
+        let mut tx = Transaction::new(store, timeout)?;
         tx.skips_reserved = skips_reserved;
         let attempt = body.clone();
         let mut result = attempt(&mut tx).await;
@@ -224,16 +238,16 @@ where
         let revision = tx.revision();
         let Some(txn) = tx.into_txn(isolation).await? else { continue };
         let respond = |revision| {
-            let header = Header::new(&store, revision);
+            let header = Header::new(store, revision);
             result.map(|value| TransactResponse { header, value, attempts })
         };
         if has_conflicted && txn.is_read_only() && store.scope().fence().is_none() {
             return respond(revision);
         }
 
-        let mut request = TxnRequest::new(&store, Ok(txn), Freshness::default(), timeout);
+        let mut request = TxnRequest::new(store, Ok(txn), Freshness::default(), timeout);
         request.set_attempt(|| turn.before_commit(started_at, attempts == max_attempts));
-        let response = commit(request, &options).await;
+        let response = commit(request, options).await;
         turn.after_commit(&response);
         let response = response?;
         if response.succeeded {

@@ -9,17 +9,26 @@
 //! The caller on the Raft leader learns each value first, and would never lose. So a member makes a
 //! new attempt lose if it would pass a queue.
 //!
+//! Turns that are of no use to the others get only a small share. Under overload, the oldest
+//! call is always about to be dropped. So if it is dropped in its turn, the next turns go to the
+//! newest calls. Then the oldest call has its turn again, and may prove to be patient. `pacing.rs`
+//! limits the turns of a slow member.
+//!
 //! The queues are only a hint, and no part of the replicated state: the conditions of a transaction
 //! decide whether it commits. Members that disagree, as after a snapshot, cause a lost attempt or
 //! an overdue turn. An overdue turn ends its whole queue, because a dead process can have any
 //! number of calls in it.
+
+mod pacing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use self::pacing::Pacing;
 use super::ResponseSender;
+use crate::base::format::Format;
 use crate::base::ids::Revision;
 use crate::base::time::{Instant, timeouts};
 use crate::state_machine::txn::{CompareOperator, CompareTarget, OpCommand, TxnCommand};
@@ -27,6 +36,9 @@ use crate::state_machine::{
     Attempt, AttemptOutcome, COMMAND_HEADER_BYTES, Command, EndedAttempt, QueuedKeys, Restriction,
     Turn, decode_proposal, decode_request,
 };
+
+/// How many turns go to newer callers after a turn that was of no use to them.
+pub const NEWEST_TURNS: u32 = 16;
 
 /// The maximum size of all queued calls. Further calls retry without turns.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
@@ -41,52 +53,72 @@ const OVERHEAD_BYTES: usize = 512;
 /// only the calls of clients with its own name.
 type CallName = (Bytes, u64);
 
+/// The place of a call in all its queues. The lowest ticket is first. Tickets ascend in the order
+/// of the log, and a call that passes the others gets a negative one.
+type Ticket = i64;
+
 /// The queues of a member, and the callers that wait in them on this member.
 #[derive(Default)]
 pub struct KeyQueues {
     election_timeout: Duration,
-    /// The calls by their *tickets*, which ascend in the order of the log. Each call is in exactly
-    /// the queues of its keys, and has at least one key.
-    calls: BTreeMap<u64, QueuedCall>,
-    tickets: BTreeMap<CallName, u64>,
-    last_ticket: u64,
+    /// Each call is in exactly the queues of its keys, and has at least one key.
+    calls: BTreeMap<Ticket, QueuedCall>,
+    tickets: BTreeMap<CallName, Ticket>,
+    last_ticket: Ticket,
     /// No queue is empty.
     queues: BTreeMap<Bytes, KeyQueue>,
     bytes: usize,
     client_bytes: BTreeMap<Bytes, usize>,
-    /// No turn is overdue before this time.
-    check_at: Option<Instant>,
+    /// The `overdue_at` and the key of each queue.
+    deadlines: BTreeSet<(Instant, Bytes)>,
+    pacing: Pacing,
     /// The calls that may have received the turn in this iteration.
-    unchecked: BTreeSet<u64>,
+    unchecked: BTreeSet<Ticket>,
     responses: Vec<(ResponseSender, Turn)>,
 }
 
 impl KeyQueues {
     pub fn new(election_timeout: Duration) -> Self {
-        Self { election_timeout, ..Self::default() }
+        Self { election_timeout, pacing: Pacing::new(election_timeout), ..Self::default() }
     }
 
-    /// Makes a write lose if it is the attempt of a new call, and would pass a queue.
+    /// Changes a write before this member proposes it, if it is the attempt of a new call.
     ///
-    /// One of its conditions becomes false. So the state machine knows nothing of turns, and a copy
-    /// of the write that a client sends through another member gets the same response.
-    pub fn hold_back(&self, payload: &mut BytesMut) {
-        if self.queues.is_empty() || !Command::encoded_is_txn(payload) {
+    /// If it would pass a queue, one of its conditions becomes false. So the state machine knows
+    /// nothing of turns, and a copy of the write that a client sends through another member gets
+    /// the same response.
+    pub fn on_write(&mut self, now: Instant, request: u64, payload: &mut BytesMut) {
+        if !Command::encoded_is_txn(payload) {
+            return;
+        }
+        self.pacing.on_proposal(now, request);
+        if self.is_idle() {
             return;
         }
         let body = Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
-        let Ok((Command::Txn(mut txn), restriction)) = decode_request(body) else { return };
+        let Ok((Command::Txn(mut txn), mut restriction)) = decode_request(body) else { return };
         let Some(call) = QueuedCall::new(&txn, &restriction) else { return };
         if self.tickets.contains_key(&call.name) || !self.admits(&call) {
             return;
         }
-        let Some(blocked) = self.blocked_key(&call, u64::MAX) else { return };
-        let mut compares = txn.compares.iter_mut();
-        let compare = compares.find(|compare| compare.range.single() == Some(&blocked[..]));
-        let compare = compare.expect("the keys of a call come from its conditions");
-        compare.operator = CompareOperator::Less;
-        compare.target = CompareTarget::ModRevision(Revision::default());
+        let has_turns = self.pacing.take_turn(now, &call);
+        if !has_turns {
+            restriction.attempt = Some(Attempt { keys: QueuedKeys::None, ..call.attempt });
+        }
+        if let Some(blocked) = self.blocked_key(&call, Ticket::MAX) {
+            let mut compares = txn.compares.iter_mut();
+            let compare = compares.find(|compare| compare.range.single() == Some(&blocked[..]));
+            let compare = compare.expect("the keys of a call come from its conditions");
+            compare.operator = CompareOperator::Less;
+            compare.target = CompareTarget::ModRevision(Revision::default());
+        } else if has_turns {
+            return;
+        }
         *payload = Command::Txn(txn).encode_with(&restriction);
+    }
+
+    pub fn on_response(&mut self, now: Instant, request: u64) {
+        self.pacing.on_response(now, request);
     }
 
     /// Makes a caller wait for the turn of a call. A second request completes the first.
@@ -108,11 +140,9 @@ impl KeyQueues {
         match ended {
             Some(ended) => ended.into_iter().for_each(|attempt| self.on_attempt(now, attempt)),
             // The snapshot may contain the entries that pass the turns on.
-            None => self.end_queues(now, |_| true),
+            None => self.end_queues(now, Instant::from_nanos(u64::MAX)),
         }
-        if self.check_at.is_some_and(|at| at <= now) {
-            self.end_queues(now, |queue| queue.overdue_at <= now);
-        }
+        self.end_queues(now, now);
         while let Some(ticket) = self.unchecked.pop_first() {
             let Some(call) = self.calls.get(&ticket) else { continue };
             if call.waiter.is_some() && self.blocked_key(call, ticket).is_none() {
@@ -130,11 +160,16 @@ impl KeyQueues {
     }
 
     pub fn wake_at(&self) -> Option<Instant> {
-        self.check_at
+        self.deadlines.first().map(|(overdue_at, _)| *overdue_at)
     }
 
-    fn on_attempt(&mut self, now: Instant, EndedAttempt { data, outcome }: EndedAttempt) {
-        if self.calls.is_empty() && outcome != AttemptOutcome::Lost {
+    fn is_idle(&self) -> bool {
+        self.calls.is_empty() && self.pacing.is_empty()
+    }
+
+    fn on_attempt(&mut self, now: Instant, ended: EndedAttempt) {
+        let EndedAttempt { data, outcome, format } = ended;
+        if self.is_idle() && outcome != AttemptOutcome::Lost {
             return;
         }
         let Ok((_, Command::Txn(txn), restriction)) = decode_proposal(data) else { return };
@@ -147,6 +182,7 @@ impl KeyQueues {
                         queue.last_commit = revision;
                     }
                 }
+                self.pacing.on_commit(now, &call, ticket.is_some());
                 false
             }
             AttemptOutcome::Lost => !ticket.is_some_and(|ticket| self.has_wasted(&call, ticket)),
@@ -159,7 +195,27 @@ impl KeyQueues {
             if is_unchanged && self.admits(&call) && self.blocked_key(&call, ticket).is_some() {
                 return;
             }
-            self.remove(now, ticket, Turn::Gone);
+            let left = self.remove(now, ticket);
+            self.responses.extend(left.waiter.map(|waiter| (waiter, Turn::Gone)));
+            if !stays {
+                // In format 1, a member may run a release that always serves the oldest call. The
+                // members would then wait for each other.
+                let is_dropped = call.attempt.is_dropped() && format >= Format::SECOND;
+                let has_committed = matches!(outcome, AttemptOutcome::Committed(_));
+                for used in &left.keys {
+                    let Some(queue) = self.queues.get_mut(&used.key) else { continue };
+                    let was_first = queue.tickets.first() > Some(&ticket);
+                    let was_oldest = was_first && ticket > 0;
+                    if was_oldest && is_dropped {
+                        queue.newest_turns = NEWEST_TURNS;
+                    }
+                    // A member that has missed entries may have chosen another call than the
+                    // others. So it chooses again after each write.
+                    if was_first || (has_committed && used.is_written && !call.keys.is_empty()) {
+                        self.pass_turn(now, &used.key);
+                    }
+                }
+            }
         }
         if stays && self.admits(&call) {
             self.last_ticket += 1;
@@ -167,10 +223,22 @@ impl KeyQueues {
         }
     }
 
+    /// Moves the newest call of a queue to the front, if the next turn is due to it.
+    fn pass_turn(&mut self, now: Instant, key: &Bytes) {
+        let queue = self.queues.get_mut(key).expect("the caller has found the queue");
+        if queue.newest_turns > 0 && queue.tickets.len() > 1 {
+            queue.newest_turns -= 1;
+            let newest = *queue.tickets.last().expect("no queue is empty");
+            let call = self.remove(now, newest);
+            self.last_ticket += 1;
+            self.insert(now, -self.last_ticket, call);
+        }
+    }
+
     /// Returns whether a call has lost in its turn, and not to the attempt of another call.
     ///
     /// Turns do not help such a call, and it would block the others for all its attempts.
-    fn has_wasted(&self, call: &QueuedCall, ticket: u64) -> bool {
+    fn has_wasted(&self, call: &QueuedCall, ticket: Ticket) -> bool {
         let is_overtaken = |used: &UsedKey| {
             self.queues.get(&used.key).is_some_and(|queue| queue.last_commit > used.mod_revision)
         };
@@ -180,7 +248,7 @@ impl KeyQueues {
     }
 
     /// Returns a key for which a call with this ticket must wait.
-    fn blocked_key<'a>(&self, call: &'a QueuedCall, ticket: u64) -> Option<&'a Bytes> {
+    fn blocked_key<'a>(&self, call: &'a QueuedCall, ticket: Ticket) -> Option<&'a Bytes> {
         let is_blocked = |used: &&UsedKey| {
             let Some(queue) = self.queues.get(&used.key) else { return false };
             let rivals = if used.is_written { &queue.tickets } else { &queue.writers };
@@ -199,27 +267,26 @@ impl KeyQueues {
             && (client.is_empty() || client_bytes + call.bytes <= MAX_CLIENT_BYTES)
     }
 
-    fn insert(&mut self, now: Instant, ticket: u64, call: QueuedCall) {
+    fn insert(&mut self, now: Instant, ticket: Ticket, call: QueuedCall) {
         self.bytes += call.bytes;
         *self.client_bytes.entry(call.name.0.clone()).or_default() += call.bytes;
         self.tickets.insert(call.name.clone(), ticket);
-        let overdue_at = call.overdue_at(now, self.election_timeout);
+        let overdue_at = call.overdue_at(now, self.election_timeout, &self.pacing);
         for used in &call.keys {
             let queue = self.queues.entry(used.key.clone()).or_default();
             queue.tickets.insert(ticket);
             queue.writers.extend(used.is_written.then_some(ticket));
             if queue.tickets.first() == Some(&ticket) {
-                queue.start_turn(overdue_at, &mut self.check_at);
+                queue.start_turn(&used.key, overdue_at, &mut self.deadlines);
             }
         }
+        self.unchecked.insert(ticket);
         self.calls.insert(ticket, call);
     }
 
-    /// Removes a call from its queues, and responds with `turn` if its caller is waiting.
-    fn remove(&mut self, now: Instant, ticket: u64, turn: Turn) {
+    fn remove(&mut self, now: Instant, ticket: Ticket) -> QueuedCall {
         let call = self.calls.remove(&ticket).expect("each ticket has a call");
         self.tickets.remove(&call.name);
-        self.responses.extend(call.waiter.map(|waiter| (waiter, turn)));
         self.bytes -= call.bytes;
         let client_bytes = self.client_bytes.get_mut(&call.name.0).expect("it has a call");
         *client_bytes -= call.bytes;
@@ -227,42 +294,47 @@ impl KeyQueues {
             self.client_bytes.remove(&call.name.0);
         }
 
-        for used in call.keys {
+        for used in &call.keys {
             let queue = self.queues.get_mut(&used.key).expect("each key of a call has a queue");
             queue.tickets.remove(&ticket);
             queue.writers.remove(&ticket);
             let Some(&first) = queue.tickets.first() else {
+                self.deadlines.remove(&(queue.overdue_at, used.key.clone()));
                 self.queues.remove(&used.key);
                 continue;
             };
             if ticket < first {
-                let overdue_at = self.calls[&first].overdue_at(now, self.election_timeout);
-                queue.start_turn(overdue_at, &mut self.check_at);
+                let next = &self.calls[&first];
+                let overdue_at = next.overdue_at(now, self.election_timeout, &self.pacing);
+                queue.start_turn(&used.key, overdue_at, &mut self.deadlines);
                 self.unchecked.insert(first);
             }
-            let first_writer = queue.writers.first().copied().unwrap_or(u64::MAX);
+            let first_writer = queue.writers.first().copied().unwrap_or(Ticket::MAX);
             if used.is_written && ticket < first_writer {
                 self.unchecked.extend(queue.tickets.range(ticket..first_writer));
             }
         }
+        call
     }
 
-    /// Ends the selected queues. Their calls keep their places in other queues.
-    fn end_queues(&mut self, now: Instant, selects: impl Fn(&KeyQueue) -> bool) {
-        let ended = self.queues.values().filter(|queue| selects(queue));
-        let tickets = BTreeSet::from_iter(ended.flat_map(|queue| &queue.tickets).copied());
-        self.queues.retain(|_, queue| !selects(queue));
+    /// Ends the queues that are overdue at `until`. Their calls keep their places in other queues.
+    fn end_queues(&mut self, now: Instant, until: Instant) {
+        let mut tickets = BTreeSet::new();
+        while self.wake_at().is_some_and(|overdue_at| overdue_at <= until)
+            && let Some((_, key)) = self.deadlines.pop_first()
+        {
+            tickets.extend(self.queues.remove(&key).expect("each deadline has a queue").tickets);
+        }
         for ticket in tickets {
             let call = self.calls.get_mut(&ticket).expect("each ticket has a call");
             call.keys.retain(|used| self.queues.contains_key(&used.key));
             call.has_all_queues = false;
             self.unchecked.insert(ticket);
             if call.keys.is_empty() {
-                self.remove(now, ticket, Turn::Granted);
+                let waiter = self.remove(now, ticket).waiter;
+                self.responses.extend(waiter.map(|waiter| (waiter, Turn::Granted)));
             }
         }
-        let earliest = now.after(timeouts::KEY_TURN_CHECK.of(self.election_timeout));
-        self.check_at = self.queues.values().map(|queue| queue.overdue_at.max(earliest)).min();
     }
 }
 
@@ -320,27 +392,32 @@ impl QueuedCall {
     }
 
     /// Returns the end of a turn that begins `now`. It has room for two attempts.
-    fn overdue_at(&self, now: Instant, election_timeout: Duration) -> Instant {
+    fn overdue_at(&self, now: Instant, election_timeout: Duration, pacing: &Pacing) -> Instant {
         let attempts = self.attempt.duration.saturating_mul(2);
         let turn = timeouts::KEY_TURN.of(election_timeout).saturating_add(attempts);
-        now.after(turn.min(timeouts::MAX_KEY_TURN.of(election_timeout)))
+        let end = now.after(turn.min(timeouts::MAX_KEY_TURN.of(election_timeout)));
+        // A slow member sees the entry that ends the turn late.
+        end.after(pacing.commit_time())
     }
 }
 
 #[derive(Default)]
 struct KeyQueue {
-    tickets: BTreeSet<u64>,
+    tickets: BTreeSet<Ticket>,
     /// The tickets of the calls that write the key. The others only read it.
-    writers: BTreeSet<u64>,
+    writers: BTreeSet<Ticket>,
+    /// How many of the next turns go to the newest call.
+    newest_turns: u32,
     overdue_at: Instant,
     /// The revision at which an attempt has last written the key, since the queue exists.
     last_commit: Revision,
 }
 
 impl KeyQueue {
-    fn start_turn(&mut self, overdue_at: Instant, check_at: &mut Option<Instant>) {
-        self.overdue_at = overdue_at;
-        *check_at = Some(check_at.map_or(overdue_at, |at| at.min(overdue_at)));
+    fn start_turn(&mut self, key: &Bytes, end: Instant, all: &mut BTreeSet<(Instant, Bytes)>) {
+        all.remove(&(self.overdue_at, key.clone()));
+        all.insert((end, key.clone()));
+        self.overdue_at = end;
     }
 }
 

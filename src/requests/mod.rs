@@ -64,7 +64,7 @@ pub use self::caller_state::CallerState;
 pub use self::holder_reserve::{
     HolderId, HolderReserve, RESERVE_DIVISOR, RequestLoad, ReserveSlot,
 };
-pub use self::key_queues::KeyQueues;
+pub use self::key_queues::{KeyQueues, NEWEST_TURNS};
 pub use self::leaderships::RegisteredLeadership;
 #[cfg(any(test, feature = "internals"))]
 pub use self::leases::holders::MAX_PENDING_DELETIONS;

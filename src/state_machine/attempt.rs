@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::{CommandResponse, StateMachine};
 use crate::base::codec::impl_encode;
+use crate::base::format::Format;
 use crate::base::ids::Revision;
 
 /// Names the call that has made a transaction, and describes the turn that it needs if it loses.
@@ -19,6 +20,13 @@ pub struct Attempt {
     /// How long the function has taken, plus the latest commit of its process.
     pub duration: Duration,
     pub keys: QueuedKeys,
+}
+
+impl Attempt {
+    /// Returns whether the entry takes a call out of its queues because its caller has dropped it.
+    pub fn is_dropped(&self) -> bool {
+        self.keys == QueuedKeys::None && self.duration.is_zero()
+    }
 }
 
 /// Selects for which of the single keys in its conditions a call queues if the attempt loses.
@@ -40,6 +48,8 @@ pub struct EndedAttempt {
     /// The data of its log entry.
     pub data: Bytes,
     pub outcome: AttemptOutcome,
+    /// The format of the cluster at that entry.
+    pub format: Format,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +75,7 @@ impl StateMachine {
             _ => AttemptOutcome::Other,
         };
         if let Some(ended) = &mut self.ended_attempts {
-            ended.push(EndedAttempt { data: data.clone(), outcome });
+            ended.push(EndedAttempt { data: data.clone(), outcome, format: self.state.format });
         }
     }
 }

@@ -24,6 +24,8 @@ pub(super) struct CallTurn<'a> {
     is_queued: bool,
     /// When an attempt was submitted whose outcome is not known.
     submitted_at: Option<Instant>,
+    /// Whether the call has a result. Otherwise its caller has dropped it.
+    pub(super) has_ended: bool,
 }
 
 impl<'a> CallTurn<'a> {
@@ -32,21 +34,18 @@ impl<'a> CallTurn<'a> {
         let process = info.client.unwrap_or(info.member.get());
         let call = XxHash3_64::oneshot_with_seed(process, &store.unique_tag().to_le_bytes());
         let attempt = Attempt { call, duration: Duration::ZERO, keys: QueuedKeys::None };
-        Self { store, attempt, is_queued: false, submitted_at: None }
+        Self { store, attempt, is_queued: false, submitted_at: None, has_ended: false }
     }
 
     /// Describes an attempt that has begun at `started_at`, and is about to be written to the log.
     pub(super) fn before_commit(&mut self, started_at: Instant, is_last: bool) -> Attempt {
         let now = self.store.now();
-        let function_time = now.since(started_at);
         let commit_time = *self.store.backend().caller_state().commit_time.lock();
-        // If the function is too slow for any turn, the other calls would wait in vain.
-        let keys = if is_last || function_time >= self.max_turn() {
-            QueuedKeys::None
-        } else {
-            QueuedKeys::All
-        };
-        self.attempt = Attempt { duration: function_time + commit_time, keys, ..self.attempt };
+        let duration = now.since(started_at) + commit_time;
+        // If the attempt is too slow for any turn, the other calls would wait in vain.
+        let keys =
+            if is_last || duration >= self.max_turn() { QueuedKeys::None } else { QueuedKeys::All };
+        self.attempt = Attempt { duration, keys, ..self.attempt };
         self.submitted_at = Some(now);
         self.attempt
     }
@@ -77,8 +76,8 @@ impl<'a> CallTurn<'a> {
             let turn = pin!(async { store.start(Request::lookup(lookup), Duration::MAX)?.await });
             match select(turn, pin!(pause(store, timeout))).await {
                 Either::Left((Ok(Response::Turn(Turn::Granted)), _)) => Ok(()),
-                // The call has wasted its turn, or there is no room for it. It leaves the keys to
-                // the others for as long as it has used them. The next attempt reports any error.
+                // The call has wasted its turn, or was not admitted. It leaves the keys to the
+                // others for as long as it has used them. The next attempt reports any error.
                 Either::Left(_) => pause(store, self.attempt.duration.min(timeout)).await,
                 Either::Right((expired, _)) => expired,
             }
@@ -95,8 +94,9 @@ impl Drop for CallTurn<'_> {
         if !self.is_queued && self.submitted_at.is_none() {
             return;
         }
+        let duration = if self.has_ended { self.max_turn() } else { Duration::ZERO };
         // An attempt without keys needs no access, no fence and no space.
-        let attempt = Some(Attempt { keys: QueuedKeys::None, ..self.attempt });
+        let attempt = Some(Attempt { duration, keys: QueuedKeys::None, ..self.attempt });
         let restriction = Restriction { attempt, ..Restriction::default() };
         let payload = Command::Txn(TxnCommand::default()).encode_with(&restriction);
         let (submission, _) = self.store.submission(Request::Write(payload), self.max_turn());

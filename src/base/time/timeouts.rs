@@ -213,10 +213,9 @@ pub const SLOW_ROUND_TRIP: Factor = ratio(1, 4);
 /// The turn of a call of `transact` lasts for this time, and for two of its attempts.
 pub const KEY_TURN: Factor = ratio(1, 4);
 /// The longest turn of a call of `transact`.
-pub const MAX_KEY_TURN: Factor = ONE.times(2);
-/// The shortest pause between two searches for overdue turns. Each search visits all queues, and a
-/// client can give each of its queues another deadline.
-pub const KEY_TURN_CHECK: Factor = ratio(1, 32);
+pub const MAX_KEY_TURN: Factor = ONE.times(3);
+/// A member whose commits are faster than this takes all its turns. The difference may be jitter.
+pub const SLOW_KEY_COMMIT: Factor = ratio(1, 16);
 /// A caller that waits for the members reads their list at this interval.
 pub const MEMBER_POLL: Factor = ratio(1, 10);
 /// The observer of an election ignores a loss of contact for this time after a listing.

@@ -163,7 +163,7 @@ impl Driver {
         while let Some(request) =
             self.next_request(now, mailbox).or_else(|| self.next_claim(now, mailbox))
         {
-            if let Some(input) = self.register_request(request, mailbox) {
+            if let Some(input) = self.register_request(now, request, mailbox) {
                 self.core.handle(now, input)?;
             }
         }
@@ -174,7 +174,10 @@ impl Driver {
         self.core.handle(now, Input::Time)?;
         while let Some(output) = self.core.poll()? {
             match output {
-                Output::Respond { request_id, response } => self.finish(request_id, response),
+                Output::Respond { request_id, response } => {
+                    self.waiters.key_queues.on_response(now, request_id.0);
+                    self.finish(request_id, response);
+                }
                 Output::LeaseLost(lease) => self.responses.lost_leases.push(lease),
                 output => execute(output)?,
             }
@@ -335,6 +338,7 @@ impl Driver {
     /// Returns `None` for a request that the driver handles without the core, such as a timer.
     fn register_request(
         &mut self,
+        now: Instant,
         mut pending: PendingRequest,
         mailbox: &Mailbox,
     ) -> Option<Input> {
@@ -344,7 +348,7 @@ impl Driver {
         let request_id = RequestId(index as u64);
         let input = match &mut pending.request {
             Request::Write(payload) | Request::Compact(payload) => {
-                self.waiters.key_queues.hold_back(payload);
+                self.waiters.key_queues.on_write(now, request_id.0, payload);
                 self.waiters.jobs.on_write(request_id, payload, self.core.machine());
                 Input::Request(RequestInput::Write {
                     request_id,

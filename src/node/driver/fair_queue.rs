@@ -2,14 +2,20 @@
 //!
 //! A *flow* is a group of writes, such as those of one client. Each flow gets an equal share of the
 //! throughput, measured in the cost of the writes.
+//!
+//! The writes of a flow leave in the order of their arrival, unless callers drop them while they
+//! wait. The oldest write is then always about to be dropped, so the newest go first. As in the
+//! queues of `transact`, the oldest one follows after [`NEWEST_TURNS`] others.
 
-use std::cmp::{Ordering, Reverse};
-use std::collections::BinaryHeap;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 
 use bytes::Bytes;
 
 use super::mailbox::PendingRequest;
 use crate::base::vec_map::VecMap;
+use crate::requests::{NEWEST_TURNS, Request};
+use crate::state_machine::{COMMAND_HEADER_BYTES, Command, decode_request};
 
 /// The queue removes idle flows only if it has more flows than this. A flow is idle if it has no
 /// waiting writes.
@@ -37,63 +43,96 @@ pub(super) struct WriteBacklog {
     pub(super) bytes: usize,
 }
 
-/// Waiting writes, in the order of their virtual start times.
+/// Waiting writes, by flow.
 #[derive(Default)]
 pub(super) struct FairQueue {
-    heap: BinaryHeap<Reverse<QueuedWrite>>,
+    /// Has one entry for each flow with waiting writes.
+    heap: BinaryHeap<Reverse<NextWrite>>,
     flows: VecMap<FlowId, WriteFlow>,
     /// The current virtual time, which is the start time of the write that was popped last.
     clock: u64,
-    /// The number of writes pushed so far. It orders the writes with equal start times.
+    /// The number of entries that `heap` has received.
     arrivals: u64,
-    bytes: usize,
+    backlog: WriteBacklog,
 }
 
 #[derive(Default)]
 struct WriteFlow {
-    /// The virtual end time of the flow's last write: its start time plus its cost.
+    /// The virtual end time of the flow's last popped write: its start time plus its cost.
     end: u64,
-    backlog: WriteBacklog,
+    writes: VecDeque<PendingRequest>,
+    bytes: usize,
+    /// Whether a write was discarded since the oldest write has last had its turn.
+    has_discarded: bool,
+    /// How many of the next writes are the newest ones.
+    newest_turns: u32,
 }
 
-struct QueuedWrite {
+/// The virtual time at which a flow may send its next write.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NextWrite {
     start: u64,
     arrival: u64,
     id: FlowId,
-    request: PendingRequest,
 }
 
 impl FairQueue {
     pub(super) fn push(&mut self, request: PendingRequest, id: FlowId) {
         if self.flows.len() > 2 * self.len() + MIN_FLOWS {
-            self.flows.retain(|_, flow| flow.backlog.count > 0);
+            self.flows.retain(|_, flow| !flow.writes.is_empty());
         }
+        self.backlog.count += 1;
+        self.backlog.bytes += request.bytes;
         let flow = self.flows.get_or_default(id.clone());
-        let start = self.clock.max(flow.end);
-        flow.end = start.saturating_add(request.cost.bytes as u64);
-        flow.backlog.count += 1;
-        flow.backlog.bytes += request.bytes;
-        self.bytes += request.bytes;
+        flow.bytes += request.bytes;
+        flow.writes.push_back(request);
+        if flow.writes.len() == 1 {
+            let start = self.clock.max(flow.end);
+            self.schedule(start, id);
+        }
+    }
+
+    fn schedule(&mut self, start: u64, id: FlowId) {
         self.arrivals += 1;
-        self.heap.push(Reverse(QueuedWrite { start, arrival: self.arrivals, id, request }));
+        self.heap.push(Reverse(NextWrite { start, arrival: self.arrivals, id }));
     }
 
+    /// Returns the oldest write of the flow that is next.
     pub(super) fn peek(&self) -> Option<&PendingRequest> {
-        self.heap.peek().map(|Reverse(write)| &write.request)
+        self.flows.get(&self.heap.peek()?.0.id)?.writes.front()
     }
 
-    pub(super) fn pop(&mut self) -> Option<(PendingRequest, FlowId)> {
-        let Reverse(QueuedWrite { start, id, request, .. }) = self.heap.pop()?;
+    pub(super) fn pop(&mut self) -> Option<PoppedWrite> {
+        let Reverse(NextWrite { start, id, .. }) = self.heap.pop()?;
         let flow = self.flows.get_or_default(id.clone());
-        flow.backlog.count -= 1;
-        flow.backlog.bytes -= request.bytes;
-        self.bytes -= request.bytes;
-        self.clock = start;
-        // When no write waits, the queue forgets how much each flow has used.
-        if self.heap.is_empty() {
-            *self = Self::default();
+        let is_oldest = flow.newest_turns == 0;
+        let request = if is_oldest { flow.writes.pop_front() } else { flow.writes.pop_back() };
+        let request = request.expect("a flow in the heap has a write");
+        let is_discarded = id.kind == FlowKind::Plain && is_abandoned(&request);
+        flow.end = start;
+        if is_discarded {
+            flow.has_discarded |= is_oldest;
+        } else {
+            flow.end = start.saturating_add(request.cost.bytes as u64);
+            flow.newest_turns = match std::mem::take(&mut flow.has_discarded) {
+                true => NEWEST_TURNS,
+                false => flow.newest_turns.saturating_sub(1),
+            };
         }
-        Some((request, id))
+        flow.bytes -= request.bytes;
+        self.backlog.count -= 1;
+        self.backlog.bytes -= request.bytes;
+        self.clock = start;
+        if !flow.writes.is_empty() {
+            let start = flow.end;
+            self.schedule(start, id.clone());
+        } else if self.heap.is_empty() {
+            // When no write waits, the queue forgets how much each flow has used.
+            *self = Self::default();
+        } else {
+            *flow = WriteFlow { end: flow.end, ..WriteFlow::default() };
+        }
+        Some(PoppedWrite { request, flow: id, is_discarded })
     }
 
     /// Removes and returns the selected writes. Their cost no longer counts against their flows.
@@ -104,7 +143,7 @@ impl FairQueue {
         let mut removed = Vec::new();
         if self.iter().any(&is_selected) {
             let mut old = std::mem::take(self);
-            while let Some((request, id)) = old.pop() {
+            while let Some(PoppedWrite { request, flow: id, .. }) = old.pop() {
                 if is_selected(&request) {
                     removed.push(request);
                 } else {
@@ -116,39 +155,44 @@ impl FairQueue {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &PendingRequest> {
-        self.heap.iter().map(|Reverse(write)| &write.request)
+        self.flows.values().flat_map(|flow| &flow.writes)
     }
 
     /// Returns the waiting writes of a flow.
     pub(super) fn backlog_of(&self, id: &FlowId) -> WriteBacklog {
-        self.flows.get(id).map(|flow| flow.backlog).unwrap_or_default()
+        let backlog =
+            |flow: &WriteFlow| WriteBacklog { count: flow.writes.len(), bytes: flow.bytes };
+        self.flows.get(id).map(backlog).unwrap_or_default()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.heap.len()
+        self.backlog.count
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.backlog.bytes
     }
 }
 
-impl Ord for QueuedWrite {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (self.start, self.arrival).cmp(&(other.start, other.arrival))
-    }
+pub(super) struct PoppedWrite {
+    pub(super) request: PendingRequest,
+    pub(super) flow: FlowId,
+    /// Whether the write need not be proposed. Its flow has not paid for it.
+    pub(super) is_discarded: bool,
 }
 
-impl PartialOrd for QueuedWrite {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
+/// Returns whether the caller of a put or a transaction has dropped it.
+///
+/// Other commands can be sent without a wait for their response, and so can the entry that passes
+/// on the turn of a call of `transact`. The writes of a client must keep their order.
+fn is_abandoned(pending: &PendingRequest) -> bool {
+    let Request::Write(payload) = &pending.request else { return false };
+    if !pending.response.is_closed() {
+        return false;
+    }
+    match decode_request(Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..])) {
+        Ok((Command::Put(_), restriction)) => restriction.client.is_none(),
+        Ok((Command::Txn(txn), restriction)) => restriction.client.is_none() && !txn.is_read_only(),
+        _ => false,
     }
 }
-
-impl PartialEq for QueuedWrite {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for QueuedWrite {}

@@ -5,6 +5,8 @@
 //! [`FairQueue`], which divides the [cost](estimate_write) equally among the shares. A share is a
 //! named group of callers, such as the clients with one name. Renewals never wait in this queue.
 //!
+//! A write that its caller drops while it waits is discarded, and newer writes then go first.
+//!
 //! Small writes have a window of their own, so a slow or lost larger write does not stop them. A
 //! flood of larger ones also pauses for them (`flood_pause.rs`).
 //!
@@ -28,7 +30,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::fair_queue::{FairQueue, FlowId, FlowKind, WriteBacklog};
+use super::fair_queue::{FairQueue, FlowId, FlowKind, PoppedWrite, WriteBacklog};
 use super::flood_pause::{FloodPause, FloodState};
 use super::mailbox::{Mailbox, PendingRequest};
 use crate::base::entry::EntryPages;
@@ -282,7 +284,7 @@ impl WriteQueue {
         }
         self.lagging = lagging;
         self.used_reserve = UsedReserve::default();
-        while let Some((request, flow)) = self.held.pop() {
+        while let Some(PoppedWrite { request, flow, .. }) = self.held.pop() {
             self.waiting(request.cost).push(request, flow);
         }
     }
@@ -318,7 +320,7 @@ impl WriteQueue {
     pub(super) fn pop(&mut self, now: Instant, machine: &StateMachine) -> Option<PendingRequest> {
         loop {
             let is_large = self.large_due().is_some_and(|at| at <= now);
-            let (mut request, flow) = if is_large {
+            let PoppedWrite { mut request, flow, is_discarded } = if is_large {
                 self.large.pop()?
             } else if self.small.due().is_some() {
                 self.small.waiting.pop()?
@@ -327,6 +329,11 @@ impl WriteQueue {
             } else {
                 return None;
             };
+            if is_discarded {
+                let error = Error::new(ErrorKind::Closed, "the caller has dropped the write");
+                self.failed.push((request, error));
+                continue;
+            }
             // Estimate the cost again if it depends on the store's state, which may have changed
             // while the write was queued.
             if !request.cost.is_fixed
@@ -382,7 +389,10 @@ impl WriteQueue {
             return;
         };
         match response {
-            Response::Applied(_) => queue.window.on_delivered(request.cost.bytes),
+            // A write that was too late for its caller must not make later ones wait longer.
+            Response::Applied(_) if !request.response.is_closed() => {
+                queue.window.on_delivered(request.cost.bytes);
+            }
             _ => queue.window.on_failed(request.cost.bytes),
         }
     }

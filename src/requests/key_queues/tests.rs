@@ -89,7 +89,11 @@ impl Member {
             watermark: 1,
         };
         set_origin(&mut payload, &origin);
-        self.iterate(Some(vec![EndedAttempt { data: payload.freeze(), outcome }]))
+        self.iterate(Some(vec![EndedAttempt {
+            data: payload.freeze(),
+            outcome,
+            format: Format::SECOND,
+        }]))
     }
 
     fn wait(&mut self, sample: Sample<'_>) -> Vec<u64> {
@@ -108,9 +112,9 @@ impl Member {
         self.iterate(Some(Vec::new()))
     }
 
-    fn holds_back(&self, sample: Sample<'_>) -> bool {
+    fn holds_back(&mut self, sample: Sample<'_>) -> bool {
         let mut payload = sample.encode();
-        self.queues.hold_back(&mut payload);
+        self.queues.on_write(self.now, 0, &mut payload);
         payload != sample.encode()
     }
 }
@@ -142,6 +146,26 @@ fn only_a_new_call_that_can_wait_is_held_back() {
     assert!(!member.holds_back(Sample { keys: QueuedKeys::None, ..writer(3, &["k"]) }));
 }
 
+/// TXN-30: Each of the newest calls is dropped too, which must not postpone the oldest one.
+#[test]
+fn the_oldest_call_follows_a_bounded_number_of_the_newest() {
+    let dropped = |number| Sample { keys: QueuedKeys::None, ..writer(number, &[]) };
+    let mut member = Member::new();
+    for number in 1..=30 {
+        member.lose(writer(number, &["k"]));
+    }
+    // A call that had no turn has cost the others nothing.
+    assert!(member.apply(dropped(2), COMMITTED).is_empty());
+    assert_eq!(member.apply(writer(1, &["k"]), COMMITTED), [3]);
+    let mut holder = 3;
+    for newest in (1..=30).rev().take(NEWEST_TURNS as usize) {
+        assert_eq!(member.apply(dropped(holder), COMMITTED), [newest]);
+        holder = newest;
+    }
+    assert_eq!(member.apply(dropped(holder), COMMITTED), [4]);
+    assert_eq!(member.apply(writer(4, &["k"]), COMMITTED), [5]);
+}
+
 /// TXN-27
 #[test]
 fn a_call_that_loses_in_its_turn_stays_only_if_it_was_overtaken() {
@@ -168,8 +192,8 @@ fn each_turn_has_its_own_time_and_an_overdue_turn_ends_only_its_queue() {
     member.apply(writer(2, &[]), COMMITTED);
     assert!(member.pass(SECOND / 5).is_empty());
     assert_eq!(member.pass(SECOND / 20), [4]);
-    assert_eq!(member.queues.wake_at(), Some(Instant::default().after(SECOND * 2)));
-    assert_eq!(member.pass(SECOND * 2), [3]);
+    assert_eq!(member.queues.wake_at(), Some(Instant::default().after(SECOND * 3)));
+    assert_eq!(member.pass(SECOND * 3), [3]);
     assert_eq!((member.queues.bytes, member.queues.wake_at()), (0, None));
 }
 

@@ -1,5 +1,7 @@
 //! Many calls of `transact` that write the same keys.
 
+mod overload;
+
 use std::future::pending;
 use std::num::NonZeroU32;
 use std::sync::Arc;

@@ -114,10 +114,11 @@ impl FairQueue {
             flow.has_discarded |= is_oldest;
         } else {
             flow.end = start.saturating_add(request.cost.bytes as u64);
-            flow.newest_turns = match std::mem::take(&mut flow.has_discarded) {
-                true => NEWEST_TURNS,
-                false => flow.newest_turns.saturating_sub(1),
-            };
+            flow.newest_turns = flow.newest_turns.saturating_sub(1);
+            if flow.has_discarded {
+                flow.has_discarded = false;
+                flow.newest_turns = NEWEST_TURNS;
+            }
         }
         flow.bytes -= request.bytes;
         self.backlog.count -= 1;
@@ -184,7 +185,8 @@ pub(super) struct PoppedWrite {
 /// Returns whether the caller of a put or a transaction has dropped it.
 ///
 /// Other commands can be sent without a wait for their response, and so can the entry that passes
-/// on the turn of a call of `transact`. The writes of a client must keep their order.
+/// on the turn of a call of `transact`. The link of a client waits for its writes
+/// whether or not their callers do.
 fn is_abandoned(pending: &PendingRequest) -> bool {
     let Request::Write(payload) = &pending.request else { return false };
     if !pending.response.is_closed() {

@@ -155,7 +155,7 @@ fn the_oldest_call_follows_a_bounded_number_of_the_newest() {
         member.lose(writer(number, &["k"]));
     }
     // A call that had no turn has cost the others nothing.
-    assert!(member.apply(dropped(2), COMMITTED).is_empty());
+    assert_eq!(member.apply(dropped(2), COMMITTED), [2]);
     assert_eq!(member.apply(writer(1, &["k"]), COMMITTED), [3]);
     let mut holder = 3;
     for newest in (1..=30).rev().take(NEWEST_TURNS as usize) {

@@ -79,7 +79,8 @@ impl Arrivals {
     }
 
     fn count(self) -> u32 {
-        self.duration.div_duration_f64(self.interval).round() as u32
+        let rounded = (self.duration + self.interval / 2).as_nanos() / self.interval.as_nanos();
+        u32::try_from(rounded).unwrap()
     }
 
     /// Starts the requests with `request`, and returns how many have succeeded in time.
@@ -313,7 +314,8 @@ fn a_slow_member_costs_the_others_at_most_a_fifth() {
             slow_commits.lock().clear();
             scenario.run(SECOND * 75);
         });
-        let share = (CYCLE * counted.throughput() as u32).div_duration_f64(counting.duration);
+        let commits = u32::try_from(counted.throughput()).unwrap();
+        let share = (CYCLE * commits).div_duration_f64(counting.duration);
         let slow_commits = slow_commits.lock().len();
         let text = format!("{sync:?}, {callers} callers: {share} {slow_commits} {counted:?}");
         assert!(counted.failures == 0 && share >= 0.8, "{text}");

@@ -100,8 +100,10 @@ pub enum Isolation {
 ///
 /// If requests arrive faster than a key can commit, drop them at their deadlines. The newest calls
 /// then get most turns, so the key keeps serving callers that still wait, and a patient call
-/// commits too. The callers of a member that commits much more slowly than the others get a turn
-/// only about a sixteenth of the time.
+/// commits too. This needs format 2. In format 1, the calls keep their order.
+///
+/// The callers of a member that commits much more slowly than the others get a turn only about a
+/// sixteenth of the time. That costs a call one more attempt, and a wait that has no timeout.
 ///
 /// The timeout applies to each read and each commit separately. It also limits each wait for a
 /// turn, after which the call continues. If the request is dropped, the function does not run

@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use self::pacing::Pacing;
-use super::ResponseSender;
+use super::{Response, ResponseSender};
 use crate::base::format::Format;
 use crate::base::ids::Revision;
 use crate::base::time::{Instant, timeouts};
@@ -117,14 +117,16 @@ impl KeyQueues {
         *payload = Command::Txn(txn).encode_with(&restriction);
     }
 
-    pub fn on_response(&mut self, now: Instant, request: u64) {
-        self.pacing.on_response(now, request);
+    pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
+        self.pacing.on_response(now, request, matches!(response, Response::Applied(_)));
     }
 
     /// Makes a caller wait for the turn of a call. A second request completes the first.
-    pub fn add_waiter(&mut self, name: &CallName, waiter: ResponseSender) {
+    ///
+    /// For a call that this member has deferred, the response is immediate.
+    pub fn add_waiter(&mut self, now: Instant, name: &CallName, waiter: ResponseSender) {
         let Some(ticket) = self.tickets.get(name) else {
-            return self.responses.push((waiter, Turn::Gone));
+            return self.responses.push((waiter, self.pacing.ask(now, name)));
         };
         let call = self.calls.get_mut(ticket).expect("each ticket has a call");
         self.responses.extend(call.waiter.replace(waiter).map(|earlier| (earlier, Turn::Gone)));
@@ -195,6 +197,7 @@ impl KeyQueues {
             if is_unchanged && self.admits(&call) && self.blocked_key(&call, ticket).is_some() {
                 return;
             }
+            let had_turn = self.blocked_key(&self.calls[&ticket], ticket).is_none();
             let left = self.remove(now, ticket);
             self.responses.extend(left.waiter.map(|waiter| (waiter, Turn::Gone)));
             if !stays {
@@ -205,7 +208,9 @@ impl KeyQueues {
                 for used in &left.keys {
                     let Some(queue) = self.queues.get_mut(&used.key) else { continue };
                     let was_first = queue.tickets.first() > Some(&ticket);
-                    let was_oldest = was_first && ticket > 0;
+                    // The newest call passes the others in all its queues. If a blocked call could
+                    // cause that, the call that blocks it would be passed again and again.
+                    let was_oldest = was_first && had_turn && ticket > 0;
                     if was_oldest && is_dropped {
                         queue.newest_turns = NEWEST_TURNS;
                     }

@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, Either, select};
 use twox_hash::XxHash3_64;
 
 use crate::api::Store;
-use crate::api::retry::pause;
+use crate::api::retry::{MIN_PAUSE, pause};
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Result, WriteOutcome};
 use crate::requests::{Lookup, Request, Response, SubmitMode};
@@ -62,7 +62,7 @@ impl<'a> CallTurn<'a> {
         }
     }
 
-    /// Waits until the call has the turn, but at most for `timeout`.
+    /// Waits until the call has the turn, but at most for `timeout` unless its member defers it.
     ///
     /// The box keeps the future of a call without conflicts small.
     pub(super) fn wait(&self, timeout: Option<Duration>) -> BoxFuture<'_, Result<()>> {
@@ -72,14 +72,24 @@ impl<'a> CallTurn<'a> {
             }
             let store = self.store;
             let timeout = timeout.unwrap_or_else(|| store.backend().default_timeout());
-            let lookup = Lookup::AwaitKeyTurn { client: Bytes::new(), call: self.attempt.call };
-            let turn = pin!(async { store.start(Request::lookup(lookup), Duration::MAX)?.await });
-            match select(turn, pin!(pause(store, timeout))).await {
-                Either::Left((Ok(Response::Turn(Turn::Granted)), _)) => Ok(()),
-                // The call has wasted its turn, or was not admitted. It leaves the keys to the
-                // others for as long as it has used them. The next attempt reports any error.
-                Either::Left(_) => pause(store, self.attempt.duration.min(timeout)).await,
-                Either::Right((expired, _)) => expired,
+            let Attempt { call, duration, .. } = self.attempt;
+            loop {
+                let lookup = Request::lookup(Lookup::AwaitKeyTurn { client: Bytes::new(), call });
+                let turn = pin!(async { store.start(lookup, Duration::MAX)?.await });
+                let turn = match select(turn, pin!(pause(store, timeout))).await {
+                    Either::Left((Ok(Response::Turn(turn)), _)) => turn,
+                    // The next attempt reports any error.
+                    Either::Left(_) => Turn::Gone,
+                    Either::Right((expired, _)) => return expired,
+                };
+                match turn {
+                    Turn::Granted => return Ok(()),
+                    // The member is slow, and the call may not queue yet. An attempt would lose.
+                    Turn::Waiting => pause(store, duration.max(MIN_PAUSE)).await?,
+                    // The call has wasted its turn, or was not admitted. It leaves the keys to the
+                    // others for as long as it has used them.
+                    _ => return pause(store, duration.min(timeout)).await,
+                }
             }
         })
     }

@@ -214,8 +214,6 @@ pub const SLOW_ROUND_TRIP: Factor = ratio(1, 4);
 pub const KEY_TURN: Factor = ratio(1, 4);
 /// The longest turn of a call of `transact`.
 pub const MAX_KEY_TURN: Factor = ONE.times(3);
-/// A member whose commits are faster than this takes all its turns. The difference may be jitter.
-pub const SLOW_KEY_COMMIT: Factor = ratio(1, 16);
 /// A caller that waits for the members reads their list at this interval.
 pub const MEMBER_POLL: Factor = ratio(1, 10);
 /// The observer of an election ignores a loss of contact for this time after a listing.

@@ -175,7 +175,7 @@ impl Driver {
         while let Some(output) = self.core.poll()? {
             match output {
                 Output::Respond { request_id, response } => {
-                    self.waiters.key_queues.on_response(now, request_id.0);
+                    self.waiters.key_queues.on_response(now, request_id.0, &response);
                     self.finish(request_id, response);
                 }
                 Output::LeaseLost(lease) => self.responses.lost_leases.push(lease),

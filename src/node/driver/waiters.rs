@@ -102,7 +102,7 @@ impl Waiters {
         machine: &StateMachine,
         responses: &mut Responses,
     ) {
-        let PendingRequest { request, response, .. } = pending;
+        let PendingRequest { request, response, received_at, .. } = pending;
         let Request::Lookup(lookup) = request else { unreachable!("not a lookup: {request:?}") };
         let mut wait_for_job = |queue: &[u8], waiter: JobWaiter| {
             if let Err((waiter, error)) = self.jobs.add(queue, waiter, machine) {
@@ -112,7 +112,7 @@ impl Waiters {
         match *lookup {
             Lookup::AwaitTurn(query) if query.token.is_some() => self.turns.add(query, response),
             Lookup::AwaitKeyTurn { client, call } => {
-                self.key_queues.add_waiter(&(client, call), response);
+                self.key_queues.add_waiter(received_at, &(client, call), response);
             }
             Lookup::AwaitClaimEnd { lease, filter, after } => {
                 match machine.leases().find(lease, &filter) {

@@ -98,7 +98,8 @@ impl Member {
 
     fn wait(&mut self, sample: Sample<'_>) -> Vec<u64> {
         let (submission, receiver) = Submission::new(Request::Read, SECOND);
-        self.queues.add_waiter(&(bytes(sample.client), sample.number), submission.response);
+        let name = (bytes(sample.client), sample.number);
+        self.queues.add_waiter(self.now, &name, submission.response);
         self.waiting.push((sample.number, receiver));
         self.pass(Duration::ZERO)
     }
@@ -116,6 +117,23 @@ impl Member {
         let mut payload = sample.encode();
         self.queues.on_write(self.now, 0, &mut payload);
         payload != sample.encode()
+    }
+
+    /// Lets a write of this member take `span`.
+    fn time_write(&mut self, span: Duration, is_applied: bool) {
+        self.queues.pacing.on_proposal(self.now, 0);
+        self.now = self.now.after(span);
+        self.queues.pacing.on_response(self.now, 0, is_applied);
+    }
+
+    /// Lets a fast call of another member queue for `k` and commit.
+    fn outpace(&mut self) {
+        self.apply(writer(99, &["k"]), LOST);
+        self.apply(writer(99, &["k"]), COMMITTED);
+    }
+
+    fn ask(&mut self, number: u64) -> Turn {
+        self.queues.pacing.ask(self.now, &(Bytes::new(), number))
     }
 }
 
@@ -164,6 +182,86 @@ fn the_oldest_call_follows_a_bounded_number_of_the_newest() {
     }
     assert_eq!(member.apply(dropped(holder), COMMITTED), [4]);
     assert_eq!(member.apply(writer(4, &["k"]), COMMITTED), [5]);
+}
+
+/// TXN-30: Call 2 is the oldest one of `a`, but waits for `b`.
+#[test]
+fn the_drop_of_a_blocked_call_changes_no_order() {
+    let mut member = Member::new();
+    member.lose(writer(1, &["b"]));
+    for number in 2..=4 {
+        member.lose(writer(number, &["a", "b"]));
+    }
+    let dropped = Sample { keys: QueuedKeys::None, ..writer(2, &[]) };
+    assert_eq!(member.apply(dropped, COMMITTED), [2]);
+    assert_eq!(member.apply(writer(1, &["b"]), COMMITTED), [3]);
+}
+
+/// TXN-31
+#[test]
+fn a_member_at_an_ordinary_distance_is_not_paced() {
+    for (millis, is_paced) in [(80, false), (105, false), (200, false), (201, true)] {
+        let mut member = Member::new();
+        member.time_write(Duration::from_millis(millis), true);
+        member.outpace();
+        assert!(!member.holds_back(writer(1, &["k"])));
+        assert_eq!(member.holds_back(writer(2, &["k"])), is_paced, "{millis} ms");
+    }
+}
+
+/// TXN-31: Call 3 is dropped, and the process of call 4 crashes.
+#[test]
+fn deferred_calls_queue_in_the_order_of_their_arrival() {
+    let mut member = Member::new();
+    member.time_write(SECOND, true);
+    member.outpace();
+    for number in 1..=6 {
+        assert_eq!(member.holds_back(writer(number, &["k"])), number > 1);
+    }
+    member.apply(Sample { keys: QueuedKeys::None, ..writer(3, &[]) }, COMMITTED);
+    let mut waiting = vec![6, 5, 2];
+    let mut turns = Vec::new();
+    for second in 1..=48 {
+        member.pass(SECOND);
+        member.outpace();
+        for number in waiting.clone() {
+            if member.ask(number) != Turn::Waiting {
+                assert!(!member.holds_back(writer(number, &["k"])));
+                waiting.retain(|other| *other != number);
+                turns.push((second, number));
+            }
+        }
+    }
+    assert_eq!(turns, [(16, 2), (32, 5), (48, 6)]);
+}
+
+/// TXN-31
+#[test]
+fn deferred_calls_continue_if_the_key_is_quiet_or_the_member_recovers() {
+    for has_recovered in [false, true] {
+        let mut member = Member::new();
+        member.time_write(SECOND, true);
+        member.outpace();
+        assert!(!member.holds_back(writer(1, &["k"])) && member.holds_back(writer(2, &["k"])));
+        assert_eq!(member.ask(2), Turn::Waiting);
+        if has_recovered {
+            member.queues.pacing.on_response(member.now, 0, true);
+        } else {
+            member.pass(SECOND * 7);
+        }
+        assert_eq!(member.ask(2), Turn::Granted);
+    }
+}
+
+/// TXN-26
+#[test]
+fn a_write_in_an_outage_extends_a_turn_only_within_a_bound() {
+    for (is_applied, extension) in [(false, Duration::ZERO), (true, SECOND * 3)] {
+        let mut member = Member::new();
+        member.time_write(SECOND * 60, is_applied);
+        member.lose(writer(1, &["k"]));
+        assert_eq!(member.queues.wake_at(), Some(member.now.after(SECOND / 4 + extension)));
+    }
 }
 
 /// TXN-27

@@ -3,9 +3,9 @@
 //! A *flow* is a group of writes, such as those of one client. Each flow gets an equal share of the
 //! throughput, measured in the cost of the writes.
 //!
-//! The writes of a flow leave in the order of their arrival, unless callers drop them while they
-//! wait. The oldest write is then always about to be dropped, so the newest go first. As in the
-//! queues of `transact`, the oldest one follows after [`NEWEST_TURNS`] others.
+//! The writes of a flow leave in the order of their arrival, unless callers drop the oldest one,
+//! in the queue or in flight. The next ones are then about to be dropped too, so the newest go
+//! first. As in the queues of `transact`, the oldest is first again after [`NEWEST_TURNS`] others.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -62,10 +62,21 @@ struct WriteFlow {
     end: u64,
     writes: VecDeque<PendingRequest>,
     bytes: usize,
-    /// Whether a write was discarded since the oldest write has last had its turn.
-    has_discarded: bool,
     /// How many of the next writes are the newest ones.
     newest_turns: u32,
+}
+
+impl WriteFlow {
+    /// Removes and returns the selected writes. The others keep their order.
+    fn remove_where(
+        &mut self,
+        is_selected: impl Fn(&PendingRequest) -> bool,
+    ) -> VecDeque<PendingRequest> {
+        let (removed, kept): (VecDeque<_>, _) = self.writes.drain(..).partition(is_selected);
+        self.writes = kept;
+        self.bytes -= removed.iter().map(|request| request.bytes).sum::<usize>();
+        removed
+    }
 }
 
 /// The virtual time at which a flow may send its next write.
@@ -87,6 +98,7 @@ impl FairQueue {
         flow.bytes += request.bytes;
         flow.writes.push_back(request);
         if flow.writes.len() == 1 {
+            flow.newest_turns = 0;
             let start = self.clock.max(flow.end);
             self.schedule(start, id);
         }
@@ -102,57 +114,85 @@ impl FairQueue {
         self.flows.get(&self.heap.peek()?.0.id)?.writes.front()
     }
 
-    pub(super) fn pop(&mut self) -> Option<PoppedWrite> {
+    pub(super) fn pop(&mut self) -> Option<(PendingRequest, FlowId)> {
         let Reverse(NextWrite { start, id, .. }) = self.heap.pop()?;
         let flow = self.flows.get_or_default(id.clone());
         let is_oldest = flow.newest_turns == 0;
         let request = if is_oldest { flow.writes.pop_front() } else { flow.writes.pop_back() };
-        let request = request.expect("a flow in the heap has a write");
-        let is_discarded = id.kind == FlowKind::Plain && is_abandoned(&request);
-        flow.end = start;
-        if is_discarded {
-            flow.has_discarded |= is_oldest;
-        } else {
-            flow.end = start.saturating_add(request.cost.bytes as u64);
-            flow.newest_turns = flow.newest_turns.saturating_sub(1);
-            if flow.has_discarded {
-                flow.has_discarded = false;
-                flow.newest_turns = NEWEST_TURNS;
-            }
-        }
+        let mut request = request.expect("a flow in the heap has a write");
+        request.was_oldest =
+            is_oldest && id.kind == FlowKind::Plain && !request.response.is_closed();
+        flow.newest_turns = flow.newest_turns.saturating_sub(1);
+        flow.end = start.saturating_add(request.cost.bytes as u64);
         flow.bytes -= request.bytes;
-        self.backlog.count -= 1;
-        self.backlog.bytes -= request.bytes;
         self.clock = start;
         if !flow.writes.is_empty() {
             let start = flow.end;
             self.schedule(start, id.clone());
-        } else if self.heap.is_empty() {
-            // When no write waits, the queue forgets how much each flow has used.
-            *self = Self::default();
-        } else {
-            *flow = WriteFlow { end: flow.end, ..WriteFlow::default() };
         }
-        Some(PoppedWrite { request, flow: id, is_discarded })
+        self.on_removed(&request);
+        Some((request, id))
     }
 
-    /// Removes and returns the selected writes. Their cost no longer counts against their flows.
+    /// Lets the newest writes of a flow go first if its oldest one was dropped in flight.
+    pub(super) fn on_response(&mut self, request: &PendingRequest) {
+        if request.was_oldest && request.response.is_closed() {
+            let id = FlowId { share: request.share.clone(), kind: FlowKind::Plain };
+            if let Some(flow) = self.flows.get_mut(&id) {
+                flow.newest_turns = NEWEST_TURNS;
+            }
+        }
+    }
+
+    /// If the next write is abandoned, removes and returns all abandoned writes of its flow.
+    ///
+    /// The writes of patient callers are then adjacent, and leave together.
+    pub(super) fn discard_abandoned(&mut self) -> VecDeque<PendingRequest> {
+        let Some(Reverse(NextWrite { id, .. })) = self.heap.peek() else { return VecDeque::new() };
+        let flow = self.flows.get_mut(id).expect("each entry of the heap has a flow");
+        let is_oldest = flow.newest_turns == 0;
+        let next = if is_oldest { flow.writes.front() } else { flow.writes.back() };
+        if id.kind != FlowKind::Plain || !next.is_some_and(is_abandoned) {
+            return VecDeque::new();
+        }
+        if is_oldest {
+            flow.newest_turns = NEWEST_TURNS;
+        }
+        let removed = flow.remove_where(is_abandoned);
+        if flow.writes.is_empty() {
+            self.heap.pop();
+        }
+        for request in &removed {
+            self.on_removed(request);
+        }
+        removed
+    }
+
+    /// Removes and returns the selected writes. The others keep their order.
     pub(super) fn remove_where(
         &mut self,
         is_selected: impl Fn(&PendingRequest) -> bool,
     ) -> Vec<PendingRequest> {
         let mut removed = Vec::new();
         if self.iter().any(&is_selected) {
-            let mut old = std::mem::take(self);
-            while let Some(PoppedWrite { request, flow: id, .. }) = old.pop() {
-                if is_selected(&request) {
-                    removed.push(request);
-                } else {
-                    self.push(request, id);
-                }
+            for flow in self.flows.values_mut() {
+                removed.extend(flow.remove_where(&is_selected));
             }
+            self.heap.retain(|Reverse(next)| !self.flows[&next.id].writes.is_empty());
+        }
+        for request in &removed {
+            self.on_removed(request);
         }
         removed
+    }
+
+    fn on_removed(&mut self, request: &PendingRequest) {
+        self.backlog.count -= 1;
+        self.backlog.bytes -= request.bytes;
+        // When no write waits, the queue forgets how much each flow has used.
+        if self.backlog.count == 0 {
+            *self = Self::default();
+        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &PendingRequest> {
@@ -175,26 +215,24 @@ impl FairQueue {
     }
 }
 
-pub(super) struct PoppedWrite {
-    pub(super) request: PendingRequest,
-    pub(super) flow: FlowId,
-    /// Whether the write need not be proposed. Its flow has not paid for it.
-    pub(super) is_discarded: bool,
-}
-
 /// Returns whether the caller of a put or a transaction has dropped it.
 ///
 /// Other commands can be sent without a wait for their response, and so can the entry that passes
-/// on the turn of a call of `transact`. The link of a client waits for its writes
-/// whether or not their callers do.
+/// on the turn of a call of `transact`. The link of a client waits for its writes whether or not
+/// their callers do.
 fn is_abandoned(pending: &PendingRequest) -> bool {
     let Request::Write(payload) = &pending.request else { return false };
     if !pending.response.is_closed() {
         return false;
     }
     match decode_request(Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..])) {
-        Ok((Command::Put(_), restriction)) => restriction.client.is_none(),
+        Ok((Command::Put(_) | Command::ExtendedPut(_), restriction)) => {
+            restriction.client.is_none()
+        }
         Ok((Command::Txn(txn), restriction)) => restriction.client.is_none() && !txn.is_read_only(),
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -49,6 +49,8 @@ pub struct PendingRequest {
     pub(super) cost: WriteCost,
     /// Whether the write queue has made the write wait for a snapshot.
     pub(super) was_held: bool,
+    /// Whether the write has left its queue as the oldest of a plain flow, while its caller waited.
+    pub(super) was_oldest: bool,
     /// When the request was passed to the core. `None` while it is still queued.
     pub admitted: Option<StageMark>,
 }
@@ -92,6 +94,7 @@ impl PendingRequest {
             share: None,
             cost: WriteCost::default(),
             was_held: false,
+            was_oldest: false,
             admitted: None,
         }
     }
@@ -229,6 +232,7 @@ impl Mailbox {
             share,
             cost: WriteCost::default(),
             was_held: false,
+            was_oldest: false,
             admitted: None,
         });
         self.has_input.store(true, Ordering::Release);

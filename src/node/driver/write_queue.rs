@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::fair_queue::{FairQueue, FlowId, FlowKind, PoppedWrite, WriteBacklog};
+use super::fair_queue::{FairQueue, FlowId, FlowKind, WriteBacklog};
 use super::flood_pause::{FloodPause, FloodState};
 use super::mailbox::{Mailbox, PendingRequest};
 use crate::base::entry::EntryPages;
@@ -284,7 +284,7 @@ impl WriteQueue {
         }
         self.lagging = lagging;
         self.used_reserve = UsedReserve::default();
-        while let Some(PoppedWrite { request, flow, .. }) = self.held.pop() {
+        while let Some((request, flow)) = self.held.pop() {
             self.waiting(request.cost).push(request, flow);
         }
     }
@@ -320,20 +320,22 @@ impl WriteQueue {
     pub(super) fn pop(&mut self, now: Instant, machine: &StateMachine) -> Option<PendingRequest> {
         loop {
             let is_large = self.large_due().is_some_and(|at| at <= now);
-            let PoppedWrite { mut request, flow, is_discarded } = if is_large {
-                self.large.pop()?
+            let queue = if is_large {
+                &mut self.large
             } else if self.small.due().is_some() {
-                self.small.waiting.pop()?
+                &mut self.small.waiting
             } else if self.medium.due().is_some() && self.flood_pause.ends_at().is_none() {
-                self.medium.waiting.pop()?
+                &mut self.medium.waiting
             } else {
                 return None;
             };
-            if is_discarded {
-                let error = Error::new(ErrorKind::Closed, "the caller has dropped the write");
-                self.failed.push((request, error));
+            let discarded = queue.discard_abandoned();
+            if !discarded.is_empty() {
+                let error = || Error::new(ErrorKind::Closed, "the caller has dropped the write");
+                self.failed.extend(discarded.into_iter().map(|request| (request, error())));
                 continue;
             }
+            let (mut request, flow) = queue.pop()?;
             // Estimate the cost again if it depends on the store's state, which may have changed
             // while the write was queued.
             if !request.cost.is_fixed
@@ -384,6 +386,7 @@ impl WriteQueue {
 
     /// Records that the core has responded to a request.
     pub(super) fn on_response(&mut self, request: &PendingRequest, response: &Response) {
+        self.waiting(request.cost).on_response(request);
         let Some(queue) = self.windowed(request.cost) else {
             self.has_sent_large = false;
             return;

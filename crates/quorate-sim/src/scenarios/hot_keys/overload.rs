@@ -198,42 +198,54 @@ fn an_overloaded_key_serves_clients() {
     assert_goodput(Placement::Clients);
 }
 
-/// Starts callers that increment the key in a loop. Returns the latencies of their commits.
-fn start_patient_callers(
-    scenario: &Scenario,
-    store: &Store,
-    counting: Counting,
-) -> Arc<Mutex<Vec<Duration>>> {
-    let latencies = Arc::new(Mutex::new(Vec::new()));
-    for _ in 0..counting.callers {
-        let store = store.clone();
-        let clock = scenario.cluster.clock();
-        let latencies = Arc::clone(&latencies);
-        scenario.cluster.spawn(async move {
-            loop {
-                let start = clock.now();
-                if counting.call(&store, clock.clone(), vec!["k".to_owned()]).await.is_ok() {
-                    latencies.lock().push(clock.now() - start);
+/// Callers that increment the key in a loop, and the latencies of their calls.
+struct PatientCallers(Arc<Mutex<Vec<Result<Duration>>>>);
+
+impl PatientCallers {
+    fn start(scenario: &Scenario, store: &Store, counting: Counting) -> Self {
+        let results = Arc::new(Mutex::new(Vec::new()));
+        for _ in 0..counting.callers {
+            let store = store.clone();
+            let clock = scenario.cluster.clock();
+            let results = Arc::clone(&results);
+            scenario.cluster.spawn(async move {
+                let mut has_failed = false;
+                while !has_failed {
+                    let start = clock.now();
+                    let result = counting.call(&store, clock.clone(), vec!["k".to_owned()]).await;
+                    has_failed = result.is_err();
+                    results.lock().push(result.map(|_| clock.now() - start));
                 }
-            }
-        });
+            });
+        }
+        Self(results)
     }
-    latencies
+
+    /// Returns the latencies of the calls that have ended meanwhile. No call may have failed.
+    fn take_latencies(&self) -> Vec<Duration> {
+        self.0.lock().drain(..).map(Result::unwrap).collect()
+    }
 }
 
 /// TXN-30: A call outlasts the earlier ones, and then waits for at most 16 of the newest.
 #[test]
 fn patient_callers_commit_among_impatient_ones() {
-    for load in [130, 1_000] {
+    // With a second key, a call can be the oldest one of that key while it waits for `k`.
+    for (load, second_keys) in [(130, 0), (1_000, 0), (1_000, 2)] {
         let scenario = in_regions(builder(7));
         let stores = members(&scenario);
         let counting = Counting { callers: 2, work: WORK, ..COUNTING };
-        let latencies = start_patient_callers(&scenario, &stores[0], counting);
-        Arrivals { duration: SECOND * 6, ..Arrivals::at(load, CYCLE) }
-            .increment(&scenario, &stores, WORK);
-        let latencies = latencies.lock();
-        let slowest = *latencies.iter().max().unwrap();
-        assert!(latencies.len() >= 6 && slowest < SECOND * 2, "{load} %: {latencies:?}");
+        let patient = PatientCallers::start(&scenario, &stores[0], counting);
+        Arrivals { duration: SECOND * 6, ..Arrivals::at(load, CYCLE) }.run(&scenario, |number| {
+            let second_key = number.checked_rem(second_keys).map(|key| format!("a{key}"));
+            let keys = second_key.into_iter().chain(["k".to_owned()]).collect();
+            let store = stores[number % stores.len()].clone();
+            let clock = scenario.cluster.clock();
+            async move { counting.call(&store, clock, keys).await.is_ok() }
+        });
+        let latencies = patient.take_latencies();
+        let text = format!("{load} %, {second_keys} second keys: {latencies:?}");
+        assert!(latencies.len() >= 6 && latencies.iter().all(|took| *took < SECOND * 2), "{text}");
     }
 }
 
@@ -305,21 +317,63 @@ fn a_slow_member_costs_the_others_at_most_a_fifth() {
         let scenario = in_regions(builder(7));
         let [slow, other] = &scenario.others;
         scenario.cluster.with_machine(slow, |node| node.disk_delay = sync).unwrap();
-        let counting = Counting { callers: 2, duration: SECOND * 90, work: WORK, ..COUNTING };
-        let slow_commits = start_patient_callers(&scenario, &scenario.store(slow), counting);
+        // The slow member gets a turn in about 32 syncs, and a further sync can make it miss one.
+        let duration = (sync * 110).clamp(SECOND * 90, SECOND * 160);
+        let counting = Counting { callers: 2, duration, work: WORK, ..COUNTING };
+        // A commit can wait for two syncs.
+        let slow_counting = Counting { timeout: SECOND * 20, ..counting };
+        let patient = PatientCallers::start(&scenario, &scenario.store(slow), slow_counting);
         let stores = [scenario.store(other), scenario.store(&scenario.leader)];
         let counted = Counting { callers, ..counting }.run_with(&scenario, &stores, || {
             // At first, the member does not know that it is slow.
             scenario.run(SECOND * 15);
-            slow_commits.lock().clear();
-            scenario.run(SECOND * 75);
+            patient.take_latencies();
+            scenario.run(duration - SECOND * 15);
         });
         let commits = u32::try_from(counted.throughput()).unwrap();
         let share = (CYCLE * commits).div_duration_f64(counting.duration);
-        let slow_commits = slow_commits.lock().len();
+        let slow_commits = patient.take_latencies().len();
         let text = format!("{sync:?}, {callers} callers: {share} {slow_commits} {counted:?}");
         assert!(counted.failures == 0 && share >= 0.8, "{text}");
         assert!(slow_commits > 0 || sync > SECOND * 3 / 2, "{text}");
+    }
+}
+
+/// TXN-31: The member's commits take up to two syncs, and those of the others 5 ms.
+#[test]
+fn a_member_within_the_tolerance_gets_all_its_turns() {
+    for (sync, callers) in sample(3, [(80, 16), (40, 16), (80, 64), (40, 64)]) {
+        let scenario = in_zones(builder(7));
+        let [distant, _] = &scenario.others;
+        scenario.cluster.with_machine(distant, |node| node.disk_delay = MS * sync).unwrap();
+        let stores = [scenario.store(distant), scenario.store(&scenario.leader)];
+        let counting = Counting { callers, duration: SECOND * 45, ..COUNTING };
+        let counted = counting.run(&scenario, &stores);
+        assert!(counted.failures == 0 && counted.most_attempts <= 3, "{sync} ms: {counted:?}");
+        counted.assert_fair(callers);
+    }
+}
+
+/// TXN-31: Each call waits far longer than all its attempts and timeouts would take.
+#[test]
+fn the_calls_of_a_slow_member_wait_without_attempts() {
+    for is_client in [false, true] {
+        let scenario = in_regions(builder(7));
+        let [slow, other] = &scenario.others;
+        let store = if is_client { scenario.client("app", slow) } else { scenario.store(slow) };
+        scenario.cluster.with_machine(slow, |node| node.disk_delay = MS * 250).unwrap();
+        let counting = Counting { callers: 8, max_attempts: 6, timeout: SECOND * 2, ..COUNTING };
+        let patient = PatientCallers::start(&scenario, &store, counting);
+        let counting = Counting { callers: 2, duration: SECOND * 60, work: WORK, ..COUNTING };
+        let counted = counting.run_with(&scenario, &[scenario.store(other)], || {
+            scenario.run(SECOND * 15);
+            patient.take_latencies();
+            scenario.run(SECOND * 45);
+        });
+        let latencies = patient.take_latencies();
+        let text = format!("{latencies:?} {counted:?}");
+        assert!(latencies.len() >= 5 && latencies.iter().any(|took| *took > SECOND * 20), "{text}");
+        assert_eq!(counted.failures, 0);
     }
 }
 
@@ -382,14 +436,14 @@ fn narrow_links(scenario: &Scenario) {
 #[test]
 fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
     let cases =
-        [500, 1_000, 2_000].map(|deadline| [1_000, 130, 200, 70].map(|load| (deadline, load)));
+        [500, 1_000, 2_000].map(|deadline| [130, 1_000, 200, 70].map(|load| (deadline, load)));
     for (deadline, load) in sample(5, cases.into_iter().flatten()) {
         let scenario = in_regions(builder(7));
         narrow_links(&scenario);
         let store = scenario.store(&scenario.others[0]);
         let patient = Arc::new(Mutex::new(None));
         // The window alone can delay a write for 500 ms, and it grows until writes are too late.
-        let goodput = if (deadline, load) == (500, 130) { 0.7 } else { 0.8 };
+        let goodput = if (deadline, load) == (500, 130) { 0.75 } else { 0.8 };
         let deadlines = [MS * deadline; 2];
         let arrivals = Arrivals { deadlines, goodput, ..Arrivals::at(load, PUT_TIME) };
         let successes = arrivals.run(&scenario, |number| {
@@ -404,6 +458,29 @@ fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
         arrivals.assert_goodput(PUT_TIME, successes, "puts");
         patient.lock().take().unwrap().unwrap();
     }
+}
+
+/// SEL-28: The patient writes need a tenth of the capacity.
+#[test]
+fn patient_writes_get_the_capacity_that_they_need() {
+    let scenario = in_regions(builder(7));
+    narrow_links(&scenario);
+    let store = scenario.store(&scenario.others[0]);
+    let patient = Arc::new(Mutex::new(Vec::new()));
+    Arrivals::at(1_000, PUT_TIME).run(&scenario, |number| {
+        if number % 100 == 0 {
+            let put = store.put("patient", vec![0; PUT_BYTES]).timeout(SECOND * 2);
+            let patient = Arc::clone(&patient);
+            scenario.cluster.spawn(async move {
+                let result = put.await;
+                patient.lock().push(result.is_ok());
+            });
+        }
+        let put = store.put("k", vec![0; PUT_BYTES]);
+        async move { put.await.is_ok() }
+    });
+    scenario.run(SECOND * 2);
+    assert_eq!(*patient.lock(), [true; 100]);
 }
 
 /// A member does not learn that the caller of a client has gone, so the client limits its writes.

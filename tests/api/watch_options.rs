@@ -58,9 +58,14 @@ fn a_watcher_filters_events_and_has_previous_values(via: Via) {
     assert_eq!((event.kind(), event.kv().key()), (EventKind::Delete, &b"k"[..]));
     assert_eq!(event.prev().map(|kv| (kv.key(), kv.value())), Some((&b"k"[..], &b"one"[..])));
     let last = put(&stores[0], "outside", "");
-    puts.request_progress();
-    let batch = next_batch(&mut puts);
-    assert!(batch.is_progress() && batch.revision() == last, "{batch:?}");
+    // A node can acknowledge a write before it has compared that write with the watched ranges.
+    let mut reported = deleted;
+    while reported != last {
+        puts.request_progress();
+        let batch = next_batch(&mut puts);
+        assert!(batch.is_progress() && (reported..=last).contains(&batch.revision()), "{batch:?}");
+        reported = batch.revision();
+    }
 }
 
 fn a_large_revision_arrives_in_fragments(via: Via) {

@@ -78,9 +78,11 @@ impl Fitness {
             Standing::Better
         } else if is_far_below(leaders, own) {
             if own < election { Standing::Worse } else { Standing::Failed }
-        } else if self.unreached > leader.unreached {
+        } else if self.unreached.0 > leader.unreached.0 {
             Standing::Worse
-        } else if own > leaders.saturating_add(tolerance(leaders, election)) {
+        } else if self.unreached > leader.unreached
+            || own > leaders.saturating_add(tolerance(leaders, election))
+        {
             Standing::Unclear
         } else if self.unreached < leader.unreached {
             Standing::Better
@@ -131,6 +133,7 @@ pub struct Standings {
     members: VecMap<NodeId, StandingRecord>,
     /// The sync time of this leader at the last tick.
     own_sync_time: Duration,
+    hands_over_since: Option<Instant>,
     /// The last index of the log, and since when it has been the last one.
     last_entry: (Index, Instant),
 }
@@ -152,19 +155,22 @@ impl Standings {
         let Some(record) = self.members.get(&id) else { return Standing::Unclear };
         let lasted = cx.now.since(record.differs_since);
         let min_time = timeouts::FITNESS_DIFFERENCE.of(cx.settings.election);
+        // A slow sync of this leader is evidence already, but the reports of the others come later.
+        let min_lead = min_time.saturating_sub(self.own_sync_time);
         match record.current {
-            // The time for which the disk of this leader has hung is evidence already.
-            Standing::Better if lasted + self.own_sync_time < min_time => Standing::AsGood,
+            Standing::Better if lasted < min_lead.max(cx.settings.election) => Standing::AsGood,
             Standing::Failed | Standing::Worse if lasted < min_time => Standing::Unclear,
             current => current,
         }
     }
 
-    /// Returns whether the better member `id` has had an election timeout to take over.
-    pub fn is_transfer_overdue(&self, cx: &Context, id: NodeId) -> bool {
-        let election = cx.settings.election;
-        let limit = timeouts::FITNESS_DIFFERENCE.of(election) + election;
-        self.members.get(&id).is_some_and(|record| cx.now.since(record.differs_since) >= limit)
+    /// Notes whether this leader tries to hand over. Returns whether it has tried for too long.
+    ///
+    /// In format 1 the successor is only assumed to be better, so the leader never stops trying.
+    pub fn note_hand_over(&mut self, cx: &Context, is_trying: bool) -> bool {
+        self.hands_over_since = is_trying.then_some(self.hands_over_since.unwrap_or(cx.now));
+        let is_overdue = |since| cx.now.since(since) >= cx.settings.election;
+        self.hands_over_since.is_some_and(is_overdue) && cx.format >= Format::SECOND
     }
 
     pub fn has_better_member(&self, cx: &Context) -> bool {
@@ -247,10 +253,9 @@ impl MemberHealth {
             let fitness = if has_echoes {
                 self.echoes.report_of(cx, id).map(|report| report.fitness)
             } else {
-                // Assume a disk like that of this leader, unless that one hangs.
-                let unreached = (self.links.has_cut_link(id).into(), 0);
-                let assumed = Fitness { write_time: Some(sync_time.min(election)), unreached };
-                cx.is_heard_directly(id).then_some(assumed)
+                // Assume a disk like that of this leader, but without the sync that hangs.
+                let assumed = Fitness { write_time: Some(disk.syncs.sync_time()), ..own };
+                (cx.is_heard_directly(id) && !self.links.has_cut_link(id)).then_some(assumed)
             };
             let standing = match fitness.map(|fitness| fitness.compare(own, election)) {
                 // Small echoes show neither of these two.

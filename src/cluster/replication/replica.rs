@@ -411,9 +411,8 @@ impl RaftReplica {
     fn review_leadership(&mut self, serving: &mut ServingState) {
         let better = LeadershipHandler::new(serving, self).better_leader();
         // A transfer waits until its target has the whole log, which a bad link can prevent.
-        let must_give_way = self.health.links.must_give_way(&serving.cx, serving.machine.conf())
-            || better.is_some_and(|to| self.health.standings.is_transfer_overdue(&serving.cx, to));
-        if must_give_way {
+        let is_overdue = self.health.standings.note_hand_over(&serving.cx, better.is_some());
+        if is_overdue || self.health.links.must_give_way(&serving.cx, serving.machine.conf()) {
             self.consensus.give_way();
             serving.cx.report(move |cluster, member| {
                 tracing::warn!(%cluster, member, "giving up the Raft leadership: no entry commits");

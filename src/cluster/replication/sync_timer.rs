@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::base::time::Instant;
 
-/// A larger sync counts with its time for this number of bytes. A leader under load writes larger
-/// batches than its followers, which must not make its disk look slower.
-const COMPARED_BYTES: u64 = 1 << 20;
+/// The time for writing a byte, at 16 MB a second, does not count. A leader under load writes
+/// larger batches than its followers, which must not make its disk look slower.
+const NANOS_PER_BYTE: u64 = 62;
 
 /// The durations of the last syncs of the log.
 #[derive(Debug, Default)]
@@ -30,8 +30,8 @@ impl SyncTimer {
     /// Notes the end of a sync. `has_more` is true if further writes are not durable yet.
     pub fn on_synced(&mut self, now: Instant, has_more: bool) {
         let Some((began_at, bytes)) = self.running else { return };
-        let parts = u32::try_from(bytes / COMPARED_BYTES).unwrap_or(u32::MAX).max(1);
-        self.last_two = [self.last_two[1], now.since(began_at) / parts];
+        let allowance = Duration::from_nanos(bytes.saturating_mul(NANOS_PER_BYTE));
+        self.last_two = [self.last_two[1], now.since(began_at).saturating_sub(allowance)];
         self.running = has_more.then_some((now, std::mem::take(&mut self.queued_bytes)));
     }
 
@@ -50,14 +50,14 @@ mod tests {
     fn neither_one_slow_sync_nor_a_queue_nor_a_large_batch_makes_a_disk_slow() {
         let at = |millis| Instant::default().after(Duration::from_millis(millis));
         let mut timer = SyncTimer::default();
-        timer.on_write(at(0), 100);
-        timer.on_write(at(1), 100);
+        timer.on_write(at(0), 0);
+        timer.on_write(at(1), 0);
         timer.on_synced(at(900), true);
         assert_eq!(timer.sync_time(), Duration::ZERO);
-        timer.on_write(at(901), 8 << 20);
+        timer.on_write(at(901), 10_000_000);
         timer.on_synced(at(1_100), true);
         assert_eq!(timer.sync_time(), Duration::from_millis(200));
         timer.on_synced(at(1_900), false);
-        assert_eq!(timer.sync_time(), Duration::from_millis(100));
+        assert_eq!(timer.sync_time(), Duration::from_millis(180));
     }
 }

@@ -7,6 +7,7 @@
 //! - `QUORATE_TEST_SHOW=log` prints the log events, and `trace` adds the simulator's events.
 
 mod callers;
+mod first_format;
 mod healthy;
 mod roles;
 mod slow_disks;

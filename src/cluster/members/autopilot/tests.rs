@@ -272,6 +272,7 @@ fn a_vote_moves_from_a_worse_voter_to_a_standby_that_is_as_good_as_the_leader() 
         ("V, V, V worse, S", ""),
         ("V, V, V worse, S good failures=2", ""),
         ("V, V, V failed, S worse", ""),
+        ("V, V, V failed, S", "+4 -3"),
         ("V, V worse priority=1, V, S priority=2 fit=10", "+4 -2"),
         ("V x, V y, V z worse, S x good", ""),
         ("V x, V y, V z failed, S x good", "+4 -3"),

@@ -150,7 +150,7 @@ impl<'a> VotePlanner<'a> {
                     >= Some(timeouts::BRIEF_ABSENCE.of(self.policy.settings.election));
             // Any learner is better than a lost voter, but not than a failed one.
             let is_eligible = |learner: &Member| {
-                (is_lost(voter) || self.standing(learner) >= Standing::AsGood)
+                (is_lost(voter) || self.standing(learner) > Standing::Worse)
                     && (is_gone || self.is_reliable(learner))
             };
             if let Some(learner) = self.best_candidate(&promoted, is_eligible) {

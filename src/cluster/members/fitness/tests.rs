@@ -18,6 +18,7 @@ fn a_clear_difference_in_time_decides_and_otherwise_the_reach() {
         (fitness(2, (1, 0)), fitness(200, (0, 0)), Standing::Better),
         (fitness(3_000, (0, 0)), fitness(5_000, (0, 0)), Standing::AsGood),
         (fitness(2, (0, 0)), fitness(2, (0, 1)), Standing::Better),
+        (fitness(2, (0, 1)), fitness(2, (0, 0)), Standing::Unclear),
         (fitness(2, (1, 0)), fitness(2, (0, 2)), Standing::Worse),
         (Fitness::default(), Fitness::default(), Standing::AsGood),
     ];

@@ -94,3 +94,19 @@ fn a_cluster_with_only_slow_disks_has_a_leader_and_serves_reads() {
     }
     check_cases(5, cases, run);
 }
+
+/// MEM-64: The leader notices that it no longer reaches the standby before the voters report that.
+#[test]
+fn the_stop_of_a_standby_moves_no_role_among_equally_slow_voters() -> Result<(), Failure> {
+    for seed in 0..repetitions(40) {
+        let mut bed = Testbed::new(seed, Role::Standby, Priority::Equal)?;
+        let workload = Workload { put_timeout: Some(SECOND * 100), ..Workload::default() };
+        Callers::start(&bed, &bed.others(), workload);
+        bed.set_all_syncs(SECOND * 3);
+        bed.run(GRACE)?;
+        bed.crash(&bed.subject).unwrap();
+        bed.run(GRACE)?;
+        assert_eq!((bed.moves.leader, bed.moves.voters), (0, 0), "seed {seed}");
+    }
+    Ok(())
+}

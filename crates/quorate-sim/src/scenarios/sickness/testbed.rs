@@ -9,6 +9,7 @@ use tracing::subscriber::DefaultGuard;
 use super::table::variable;
 use super::{Direction, MS, Priority, Role, SECOND, Sickness};
 use crate::{Builder, Cluster, Failure, Faults, Seed};
+use quorate::Config;
 use quorate::NodeId;
 use quorate::internals::Core;
 
@@ -60,10 +61,20 @@ impl Testbed {
     /// A preferred follower or standby has just started, so that it has not got more yet. No
     /// leadership is transferred explicitly, because that would disable the priorities (MEM-62).
     pub(super) fn new(seed: u64, role: Role, priority: Priority) -> Result<Self, Failure> {
+        Self::with_config(seed, role, priority, |config| config)
+    }
+
+    pub(super) fn with_config(
+        seed: u64,
+        role: Role,
+        priority: Priority,
+        change: fn(Config) -> Config,
+    ) -> Result<Self, Failure> {
         let is_preferred = priority == Priority::Preferred;
         let show = variable("QUORATE_TEST_SHOW");
         let log = show.is_some().then(show_log);
         let builder = Builder::new(Seed::new(seed))
+            .config(change)
             .faults(Faults::none().delay(MS * 9 / 10..MS * 11 / 10))
             .voter_priority(STANDBY, is_preferred.into());
         let cluster = builder.build().unwrap();

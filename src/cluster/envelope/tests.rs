@@ -70,7 +70,11 @@ fn bodies() -> Vec<EnvelopeBody> {
 }
 
 fn second_format_bodies() -> [EnvelopeBody; 2] {
-    let fitness = Fitness { write_time: Some(Duration::from_nanos(6)), unreached: (7, 8) };
+    let fitness = Fitness {
+        write_time: Some(Duration::from_nanos(6)),
+        unreached: (7, 8),
+        has_weak_link: true,
+    };
     let on_trial = vec![NodeId::new(9)];
     let echo = Echo {
         sequence: 1,

@@ -133,6 +133,16 @@ impl Echoes {
         self.links.keys().filter_map(|id| Some((*id, self.report_of(cx, *id)?.sync_time)))
     }
 
+    /// Returns whether a link loses or delays so much that a round trip takes an election timeout.
+    pub(super) fn has_weak_link(&self, cx: &Context) -> bool {
+        let election = cx.settings.election;
+        let is_in_use =
+            |(_, at): &(Echo, Instant)| cx.now.since(*at) < timeouts::BRIEF_ABSENCE.of(election);
+        self.links.values().any(|link| {
+            link.round_trip >= Some(election) && link.last.as_ref().is_some_and(is_in_use)
+        })
+    }
+
     /// Returns the time until a member has confirmed an entry, if its link works both ways.
     pub(super) fn confirmation_time(&self, cx: &Context, id: NodeId) -> Option<Duration> {
         let link = self.links.get(&id)?;

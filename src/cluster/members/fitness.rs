@@ -50,9 +50,11 @@ pub struct Fitness {
     pub write_time: Option<Duration>,
     /// The numbers of voters and of standbys that the member does not reach.
     pub unreached: (u32, u32),
+    /// Whether a link is so bad that it keeps entering and leaving these numbers.
+    pub has_weak_link: bool,
 }
 
-impl_encode!(struct Fitness { write_time, unreached });
+impl_encode!(struct Fitness { write_time, unreached, has_weak_link });
 
 /// How the fitness of a member compares with that of the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +80,9 @@ impl Fitness {
             Standing::Better
         } else if is_far_below(leaders, own) {
             if own < election { Standing::Worse } else { Standing::Failed }
+        } else if self.unreached != leader.unreached && (self.has_weak_link || leader.has_weak_link)
+        {
+            Standing::Unclear
         } else if self.unreached.0 > leader.unreached.0 {
             Standing::Worse
         } else if self.unreached > leader.unreached
@@ -124,7 +129,7 @@ fn measure(cx: &Context, members: &Membership, echoes: &Echoes, sync_time: Durat
         }
     }
     let write_time = times.into_iter().min().map(|time| sync_time.max(time));
-    Fitness { write_time, unreached }
+    Fitness { write_time, unreached, has_weak_link: echoes.has_weak_link(cx) }
 }
 
 /// What this leader concludes about the fitness of the other members.
@@ -247,7 +252,7 @@ impl MemberHealth {
         let own = if has_echoes {
             measure(cx, members, &self.echoes, sync_time)
         } else {
-            Fitness { write_time: Some(sync_time), unreached: (0, 0) }
+            Fitness { write_time: Some(sync_time), ..Fitness::default() }
         };
         for id in members.iter().map(|member| member.id).filter(|id| *id != cx.identity.node) {
             let fitness = if has_echoes {

@@ -68,11 +68,15 @@ impl FormatChecker {
         if self.newest == TRIAL_FORMAT {
             return Ok(());
         }
+        // A node that ends while it bootstraps has files in the format of its own new cluster.
+        let own = node.settings.agreed_formats.newest().min(FormatRange::SUPPORTED.newest());
+        let allowed =
+            if self.scanned.contains_key(&node.id) { self.newest } else { self.newest.max(own) };
         let is_new = |path: &PathBuf| {
             path.starts_with(&node.settings.data_dir)
                 && node
                     .file_format(path)
-                    .is_some_and(|format| self.newest < format && format <= TRIAL_FORMAT)
+                    .is_some_and(|format| allowed < format && format <= TRIAL_FORMAT)
         };
         let found = node.disk.paths().into_iter().find(is_new);
         found.map_or(Ok(()), |path| Err(self.too_early(&path.display().to_string())))

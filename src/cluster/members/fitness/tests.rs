@@ -3,7 +3,7 @@ use super::*;
 const ELECTION: Duration = Duration::from_secs(1);
 
 fn fitness(millis: u64, unreached: (u32, u32)) -> Fitness {
-    Fitness { write_time: Some(Duration::from_millis(millis)), unreached }
+    Fitness { write_time: Some(Duration::from_millis(millis)), unreached, has_weak_link: false }
 }
 
 /// MEM-63
@@ -18,6 +18,11 @@ fn a_clear_difference_in_time_decides_and_otherwise_the_reach() {
         (fitness(2, (1, 0)), fitness(200, (0, 0)), Standing::Better),
         (fitness(3_000, (0, 0)), fitness(5_000, (0, 0)), Standing::AsGood),
         (fitness(2, (0, 0)), fitness(2, (0, 1)), Standing::Better),
+        (
+            Fitness { has_weak_link: true, ..fitness(2, (0, 0)) },
+            fitness(2, (1, 0)),
+            Standing::Unclear,
+        ),
         (fitness(2, (0, 1)), fitness(2, (0, 0)), Standing::Unclear),
         (fitness(2, (1, 0)), fitness(2, (0, 2)), Standing::Worse),
         (Fitness::default(), Fitness::default(), Standing::AsGood),

@@ -22,7 +22,8 @@ use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{MissingValues, RangeSet};
 use crate::requests::{
-    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, ResponseSender, StageTimes,
+    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, ResponseSender,
+    StageTimes, Submission,
 };
 use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange, Turn,
@@ -31,7 +32,6 @@ use crate::state_machine::{
 
 use super::holder_reports::HolderReports;
 use super::job_reports::JobReports;
-use super::job_waiters::StandingClaim;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 use super::schedule_reports::{ScheduleReports, ScheduleStall};
 use super::slow_requests::SlowRequests;
@@ -161,7 +161,7 @@ impl Driver {
 
         self.write_queue.expire(now, &self.core);
         while let Some(request) =
-            self.next_request(now, mailbox).or_else(|| self.next_claim(now, mailbox))
+            self.next_request(now, mailbox).or_else(|| self.next_reservation(now, mailbox))
         {
             if let Some(input) = self.register_request(now, request, mailbox) {
                 self.core.handle(now, input)?;
@@ -228,22 +228,19 @@ impl Driver {
         self.write_queue.pop(now, machine)
     }
 
-    /// Returns the next standing claim for the core, as a write of its worker.
-    fn next_claim(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
+    /// Returns the next reservation of a job for the core, as a write of this member.
+    fn next_reservation(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
         loop {
-            let claim = self.waiters.jobs.next_claim(self.core.machine())?;
-            let payload = claim.payload();
-            let StandingClaim { share, timeout, response, .. } = claim;
+            let Submission { request, timeout, response, .. } =
+                self.waiters.jobs.next_reservation()?;
             let waiter = PendingRequest::timer(response);
-            let bytes = payload.len();
+            let bytes = request.payload_bytes();
             if !mailbox.try_reserve(bytes) {
-                // The worker then sends a claim itself, to which all the usual limits apply.
+                // The next hand-over causes another attempt.
                 self.responses.push(waiter, Response::Done);
                 continue;
             }
-            let request = Request::Write(payload);
-            let write =
-                PendingRequest { request, timeout, received_at: now, bytes, share, ..waiter };
+            let write = PendingRequest { request, timeout, received_at: now, bytes, ..waiter };
             if let Some(admitted) = self.write_queue.admit(write, self.core.machine(), mailbox) {
                 return Some(admitted);
             }
@@ -349,7 +346,7 @@ impl Driver {
         let input = match &mut pending.request {
             Request::Write(payload) | Request::Compact(payload) => {
                 self.waiters.key_queues.on_write(now, request_id.0, payload);
-                self.waiters.jobs.on_write(request_id, payload, self.core.machine());
+                self.waiters.jobs.on_write(request_id, payload);
                 Input::Request(RequestInput::Write {
                     request_id,
                     payload: std::mem::take(payload),
@@ -439,11 +436,11 @@ impl Driver {
     }
 
     /// Handles the response of the core to a request.
-    fn finish(&mut self, request_id: RequestId, mut response: Response) {
+    fn finish(&mut self, request_id: RequestId, response: Response) {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
-        self.waiters.jobs.on_response(request_id, &mut response, self.core.machine());
+        self.waiters.jobs.on_response(request_id);
         self.write_queue.on_response(&pending, &response);
         // After a large batch, most of the core's remaining outputs are responses. Reserve room for
         // all of them now, so that the vector is not reallocated repeatedly.

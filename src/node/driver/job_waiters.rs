@@ -102,13 +102,13 @@ impl JobWaiters {
     }
 
     /// Notes a write that the core receives now.
-    pub(super) fn on_write(&mut self, id: RequestId, payload: &[u8], _: &StateMachine) {
+    pub(super) fn on_write(&mut self, id: RequestId, payload: &[u8]) {
         if let Some(queue) = Command::encoded_claim_source(payload) {
             self.claims_in_flight.insert(id, Bytes::copy_from_slice(queue));
         }
     }
 
-    pub(super) fn on_response(&mut self, id: RequestId, _: &mut Response, _: &StateMachine) {
+    pub(super) fn on_response(&mut self, id: RequestId) {
         self.claims_in_flight.remove(&id);
     }
 
@@ -223,28 +223,5 @@ impl WaitedQueue {
     fn observe(&mut self, is_unserved: bool) -> usize {
         self.unserved_checks = if is_unserved { self.unserved_checks.saturating_add(1) } else { 0 };
         if self.unserved_checks > 1 { 2_usize.saturating_pow(self.unserved_checks - 1) } else { 0 }
-    }
-}
-
-/// A reservation in the form in which the event loop proposes it.
-pub(super) struct StandingClaim {
-    pub(super) body: bytes::BytesMut,
-    pub(super) share: Option<Bytes>,
-    pub(super) timeout: Duration,
-    pub(super) response: ResponseSender,
-}
-impl StandingClaim {
-    pub(super) fn payload(&self) -> bytes::BytesMut {
-        self.body.clone()
-    }
-}
-impl JobWaiters {
-    pub(super) fn next_claim(&mut self, _: &StateMachine) -> Option<StandingClaim> {
-        let Submission { request: Request::Write(body), timeout, share, response } =
-            self.next_reservation()?
-        else {
-            unreachable!()
-        };
-        Some(StandingClaim { body, share, timeout, response })
     }
 }

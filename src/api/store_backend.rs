@@ -104,6 +104,19 @@ impl Store {
         Ok(PendingResponse::new(receiver))
     }
 
+    /// Submits a request once, and calls `on_end` when it has any result.
+    pub(crate) fn start_detached(
+        &self,
+        request: Request,
+        timeout: Duration,
+        on_end: impl FnOnce() + Send + 'static,
+    ) {
+        let (submission, receiver) = self.submission(request, timeout);
+        // A refusal drops the sender, which is a result too.
+        let _ = self.backend.submit(submission, SubmitMode::Async);
+        super::call::on_response(self, receiver, move |_| on_end());
+    }
+
     /// Blocks the thread until `poll` is ready: see [`block_on`].
     pub(crate) fn block_on<T>(
         &self,

@@ -360,17 +360,18 @@ impl Mvcc {
     }
 
     /// Sets the space that is promised to future writes. It counts as live data for the quota.
-    pub fn set_allowance(&mut self, bytes: usize) {
+    /// It is negative if more of the live data is exempt from the quota.
+    pub fn set_allowance(&mut self, bytes: isize) {
         self.index.sizes.set_allowance(bytes);
     }
 
-    pub fn allowance(&self) -> u64 {
-        self.index.sizes.allowance() as u64
+    pub fn allowance(&self) -> i64 {
+        self.index.sizes.allowance() as i64
     }
 
     /// Returns the size of the newest records of all live keys and of the allowance, in bytes.
     pub fn live_bytes(&self) -> u64 {
-        self.index.sizes.live() as u64 + self.allowance()
+        (self.index.sizes.live() as u64).saturating_add_signed(self.allowance())
     }
 
     /// Returns the total size in bytes of the records that are kept only for reads of past

@@ -39,12 +39,12 @@ impl MvccReader {
 
     /// Returns the size of the newest records of all live keys and of the allowance, in bytes.
     pub fn live_bytes(&self) -> usize {
-        self.index.sizes.live() + self.index.sizes.allowance()
+        self.index.sizes.live().saturating_add_signed(self.index.sizes.allowance())
     }
 
     /// Returns [`live_bytes`](Self::live_bytes) plus the size of the readable history.
     pub fn readable_bytes(&self) -> usize {
-        self.index.sizes.readable() + self.index.sizes.allowance()
+        self.index.sizes.readable().saturating_add_signed(self.index.sizes.allowance())
     }
 
     /// Returns a key if it is live, and the revision that was read.

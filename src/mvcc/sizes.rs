@@ -62,12 +62,12 @@ impl RecordSizes {
         self.values.store(values.expect("the value was counted"), Ordering::Relaxed);
     }
 
-    pub(super) fn allowance(&self) -> usize {
-        self.allowance.load(Ordering::Relaxed)
+    pub(super) fn allowance(&self) -> isize {
+        self.allowance.load(Ordering::Relaxed).cast_signed()
     }
 
-    pub(super) fn set_allowance(&self, bytes: usize) {
-        self.allowance.store(bytes, Ordering::Relaxed);
+    pub(super) fn set_allowance(&self, bytes: isize) {
+        self.allowance.store(bytes.cast_unsigned(), Ordering::Relaxed);
     }
 
     /// Counts a new record.

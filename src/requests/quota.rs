@@ -13,7 +13,7 @@
 //! | write | limit of the live data |
 //! |---|---|
 //! | adds nothing, grants a lease, or only changes the state of a job | none |
-//! | a lock or a shard, which a client may need before it can delete | an eighth more |
+//! | a lock, a shard or a worker, which a client may need before it can delete | an eighth more |
 //! | replaces or deletes at least as much as it adds, or pauses a queue | a sixteenth more |
 //! | any other | the quota |
 //!
@@ -30,7 +30,7 @@ use crate::base::vec_map::VecSet;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, MvccReader};
 use crate::state_machine::queue::{
-    JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES,
+    ClaimCommand, JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES, slots_key,
 };
 use crate::state_machine::reserved::protected_prefix;
 use crate::state_machine::{Command, is_holder_key, txn};
@@ -100,8 +100,16 @@ fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
         Command::Txn(txn) => txn_bytes(reader, txn),
         Command::Job(job) => job_bytes(job),
         Command::ExtendedPut(extended) => put_bytes(reader, &extended.put) + lease_bytes(extended),
+        Command::Claim(claim) => offer_bytes(reader, claim),
         _ => 0,
     }
+}
+
+/// The first offer of a worker creates a key, like its registration.
+fn offer_bytes(reader: &MvccReader, claim: &ClaimCommand) -> usize {
+    let has_slots = claim.offer.as_ref().is_some_and(|offer| offer.slots > 0);
+    let is_first = has_slots && current(reader, &slots_key(&claim.queue, claim.lease)).is_none();
+    if is_first { VERSION_BYTES + claim.queue.len() } else { 0 }
 }
 
 fn lease_bytes(put: &txn::ExtendedPutCommand) -> usize {

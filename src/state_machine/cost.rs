@@ -60,7 +60,10 @@ pub fn estimate_write(payload: &[u8], machine: &StateMachine) -> WriteEstimate {
         Some(Command::Txn(txn)) => txn_cost(txn, mvcc),
         Some(Command::Claim(claim)) => {
             let claimed = claim.max_jobs.min(machine.jobs().claimable_count(&claim.queue));
-            (claim.acks.len() + claimed) * BATCHED_JOB_COST
+            let after = claim.offer.as_ref().and_then(|offer| offer.returns_after);
+            let returned =
+                after.map_or(0, |after| machine.jobs().handed_claims(claim.lease, after).count());
+            (claim.acks.len() + returned + claimed) * BATCHED_JOB_COST
         }
         Some(Command::Revoke { lease, .. }) => {
             let keys = machine.leases().get(*lease).map_or(0, |lease| lease.keys().len());

@@ -222,7 +222,7 @@ fn a_worker_has_only_the_rights_of_its_client() {
     let repeatable = ClaimCommand { is_standing: false, ..standing_claim("own/", own, 2) };
     assert!(response(forger.request(&leave(repeatable, &plain))).unwrap_err().is_invalid());
     let origin = forger.open_origin();
-    let offer = SlotOffer { slots: 1, capacity: 1, accepts_hand_over: true, returned: None };
+    let offer = SlotOffer { slots: 1, capacity: 1, accepts_hand_over: true, returns_after: None };
     let offer = |lease| {
         let claim = standing_claim("own/", lease, 3);
         Command::Claim(ClaimCommand { is_standing: false, offer: Some(offer.clone()), ..claim })
@@ -245,6 +245,38 @@ fn a_worker_has_only_the_rights_of_its_client() {
     let guess = forger.write(origin, &offer(own), &fenced);
     assert_eq!(response(guess).unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(queue.counts().wait().unwrap().ready, 1);
+}
+
+/// JOB-32
+#[test]
+fn abandoned_waits_cause_one_withdrawal_of_open_slots() {
+    let cluster = open(1);
+    let lease =
+        cluster.connect(&[0], "worker", Access::all()).grant(TIMEOUT * 9).wait().unwrap().id;
+    let server = cluster.at(0).client_server();
+    let mut worker = Forger::connect(&server, "worker");
+    let origin = worker.open_origin();
+    let queue = queue_directory("own/");
+    let offer = Some(SlotOffer { slots: 1, capacity: 1, ..SlotOffer::default() });
+    let claim = ClaimCommand { queue: queue.clone(), lease, offer, ..ClaimCommand::default() };
+    response(worker.write(origin, &Command::Claim(claim), &Restriction::default())).unwrap();
+
+    let revision = || cluster.store_at(0).header().unwrap().revision;
+    let before = (revision(), cluster.at(0).status().raft.last_index);
+    let wait = Lookup::AwaitHandOver { queue, lease, after: Revision::new(1 << 40) };
+    for _ in 0..30 {
+        let mut forger = Forger::connect(&server, "worker");
+        for _ in 0..3 {
+            forger.send(&lookup(1, &wait));
+            forger.request(&lookup(2, &Lookup::Clock));
+            forger.send(&ClientFrame::Cancel { id: 1 });
+        }
+    }
+    cluster.wait_until("the withdrawal", || revision() > before.0);
+    cluster.store_at(0).put("k", "").wait().unwrap();
+    // The lease clock ticks too.
+    let entries = cluster.at(0).status().raft.last_index.get() - before.1.get();
+    assert!(entries < 15, "{entries}");
 }
 
 /// JOB-33: This is how the worker of a client of the first release waits.

@@ -478,7 +478,7 @@ pub(crate) fn claim_command(draw: &mut StepDecoder<'_, '_>) -> ClaimCommand {
         slots: slots >> 6,
         capacity: (slots >> 4) % 4,
         accepts_hand_over: slots & 2 == 0,
-        returned: acks.last().filter(|_| slots & 4 != 0).cloned(),
+        returns_after: acks.last().filter(|_| slots & 4 != 0).map(|ack| ack.token),
     });
     ClaimCommand {
         queue,

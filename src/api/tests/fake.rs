@@ -74,6 +74,8 @@ pub(crate) struct FakeNode {
     limits: Mutex<Limits>,
     /// The error with which reads of the local state fail.
     pub(crate) read_failure: Mutex<Option<ErrorKind>>,
+    /// The error with which new waits for a hand-over fail.
+    pub(crate) hand_over_failure: Mutex<Option<ErrorKind>>,
     state: Mutex<FakeNodeState>,
 }
 
@@ -159,6 +161,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         roles: RoleRecords::default(),
         clock_start: std::time::Instant::now(),
         read_failure: Mutex::default(),
+        hand_over_failure: Mutex::default(),
         limits: Mutex::new(Limits {
             formats: FormatRange::SUPPORTED,
             max_request_bytes: MAX_REQUEST_BYTES,
@@ -587,6 +590,12 @@ impl Backend for FakeNode {
             drop(state);
             submission.response.send(Ok(Response::Turn(Turn::Granted)));
             return Ok(());
+        }
+        if let Request::Lookup(lookup) = &submission.request
+            && matches!(**lookup, Lookup::AwaitHandOver { .. })
+            && let Some(kind) = *self.hand_over_failure.lock()
+        {
+            return Err(Error::new(kind, "injected error"));
         }
         let Submission { request, timeout, .. } = &submission;
         state.log.push(format!("{}, {timeout:?}, {mode:?}", describe(request)));

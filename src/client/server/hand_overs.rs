@@ -1,14 +1,13 @@
 //! Serves the wait of a client's worker for a hand-over (`state_machine/queue/hand_over.rs`).
 //!
-//! The session of a worker outlasts its link by seconds. So the member withdraws the slots of a
-//! worker that is gone or silent. A worker that is still alive sees that, and offers them again.
+//! The session of a worker outlasts its link by seconds. So the member withdraws the slots of the
+//! workers of a link that ends or is silent. A live worker sees that, and offers them again.
 
-use std::pin::pin;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, select};
 
 use super::ServedClient;
 use crate::api::call::Steps;
@@ -18,11 +17,18 @@ use crate::base::time::timeouts;
 use crate::error::Result;
 use crate::requests::{Lookup, Request, Response};
 use crate::state_machine::Command;
-use crate::state_machine::queue::{ClaimCommand, SlotOffer};
+use crate::state_machine::queue::{ClaimCommand, SlotOffer, SlotsRecord, slots_key};
 
 /// The maximum number of waits of a link that receive values. It bounds the responses for a client
 /// that does not read. Further workers fetch their jobs with a claim.
 const MAX_HAND_OVERS: usize = 128;
+
+/// The maximum number of workers that one link withdraws. It is the number of requests that a link
+/// may have pending, so the withdrawals cost no more than the client's own writes.
+const MAX_WORKERS: usize = super::link::MAX_REQUESTS;
+
+/// Workers, by the directory of the queue and the lease.
+pub(super) type WorkerSet = BTreeSet<(Bytes, LeaseId)>;
 
 impl ServedClient {
     pub(super) async fn await_hand_over(
@@ -31,39 +37,36 @@ impl ServedClient {
         lease: LeaseId,
         after: Revision,
     ) -> Result<Response> {
-        let offer = Some(SlotOffer::default());
-        let claim = ClaimCommand { queue: queue.clone(), lease, offer, ..ClaimCommand::default() };
+        let claim = withdrawal(queue.clone(), lease);
         claim.check()?;
-        self.store.scope().check_command(&Command::Claim(claim.clone()))?;
+        self.store.scope().check_command(&Command::Claim(claim))?;
 
         let counted = Arc::clone(&self.hand_overs);
         let is_counted = Arc::strong_count(&counted) <= MAX_HAND_OVERS + 1;
         let _counted = is_counted.then_some(counted);
-        let request = Request::lookup(Lookup::AwaitHandOver { queue, lease, after });
-        let wait = pin!(self.store.start(request, Duration::MAX)?);
-        let mut withdrawal = Withdrawal { client: self, claim: Some(claim) };
-        let response = match select(wait, pin!(self.silence())).await {
-            Either::Left((response, _)) => {
-                withdrawal.claim = None;
-                response
-            }
-            Either::Right((result, wait)) => {
-                result?;
-                drop(withdrawal);
-                wait.await
-            }
-        };
-        let mut response = response?;
+        self.add_worker(&queue, lease);
+        let wait = Lookup::AwaitHandOver { queue: queue.clone(), lease, after };
+        let mut response = self.store.start(Request::lookup(wait), Duration::MAX)?.await?;
+        // The first offer can arrive after the link has forgotten the worker.
+        self.add_worker(&queue, lease);
         if let Response::Handed(handed) = &mut response
             && !is_counted
         {
-            handed.shorten();
+            handed.shorten(after);
         }
         self.finish(Steps::Done(response), None).await
     }
 
-    /// Waits until the client is silent.
-    async fn silence(&self) -> Result<()> {
+    fn add_worker(&self, queue: &[u8], lease: LeaseId) {
+        let mut workers = self.workers.lock();
+        if workers.len() < MAX_WORKERS {
+            // A slice would keep the whole frame in memory.
+            workers.insert((Bytes::copy_from_slice(queue), lease));
+        }
+    }
+
+    /// Waits until the client is silent. Meanwhile it forgets the workers that have ended.
+    pub(super) async fn silence(&self) -> Result<()> {
         let limit = timeouts::SILENT_WORKER.of(self.store.backend_limits().election_timeout);
         loop {
             let silence = self.store.now().since(self.ponged_at());
@@ -71,23 +74,43 @@ impl ServedClient {
                 return Ok(());
             }
             pause(&self.store, limit - silence).await?;
+            let mut workers = std::mem::take(&mut *self.workers.lock());
+            workers.retain(|(queue, lease)| self.has_open_slots(queue, *lease));
+            self.workers.lock().append(&mut workers);
         }
+    }
+
+    /// Withdraws the open slots of the workers that have waited on this link.
+    ///
+    /// Each write is in the client's share, and is not repeated, so it cannot crowd out the host's
+    /// writes. If it fails, the slots end with their session.
+    pub(super) fn withdraw_workers(&self) {
+        let workers = std::mem::take(&mut *self.workers.lock());
+        for worker in workers {
+            let (queue, lease) = worker.clone();
+            // The member writes in its own name, so the lease must be one of this client.
+            let is_due = self.has_open_slots(&queue, lease)
+                && self.has_granted(lease)
+                && self.server.withdrawals.lock().insert(worker.clone());
+            if is_due {
+                let write = Request::Write(Command::Claim(withdrawal(queue, lease)).encode());
+                let timeout = self.store.backend_limits().retry_timeout();
+                let pending = Arc::clone(&self.server.withdrawals);
+                self.store.start_detached(write, timeout, move || {
+                    pending.lock().remove(&worker);
+                });
+            }
+        }
+    }
+
+    fn has_open_slots(&self, queue: &[u8], lease: LeaseId) -> bool {
+        let local = self.server.backend.local().expect("a node serves clients");
+        let Ok(reader) = local.reader() else { return false };
+        let stored = reader.get(&slots_key(queue, lease), None).ok().and_then(|(_, kv)| kv);
+        stored.is_some_and(|kv| SlotsRecord::of(&kv).slots > 0)
     }
 }
 
-/// Withdraws the slots of a worker when it is dropped, unless `claim` was cleared.
-struct Withdrawal<'a> {
-    client: &'a ServedClient,
-    claim: Option<ClaimCommand>,
-}
-
-impl Drop for Withdrawal<'_> {
-    fn drop(&mut self) {
-        // The member writes in its own name, so the lease must be one of this client.
-        if let Some(claim) = self.claim.take()
-            && self.client.has_granted(claim.lease)
-        {
-            self.client.server.store.write_in_background(Command::Claim(claim));
-        }
-    }
+fn withdrawal(queue: Bytes, lease: LeaseId) -> ClaimCommand {
+    ClaimCommand { queue, lease, offer: Some(SlotOffer::default()), ..ClaimCommand::default() }
 }

@@ -7,6 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 
 use super::ServedClient;
 use super::connected::{ClientRegistration, ConnectedClient};
@@ -36,7 +38,7 @@ use crate::transport::Lane;
 
 /// The link stops processing frames while it has this many pending requests. A client that obeys
 /// its own limits reaches this number only if requests that it has abandoned are still running.
-const MAX_REQUESTS: usize = 4 * MAX_READS;
+pub(super) const MAX_REQUESTS: usize = 4 * MAX_READS;
 
 /// A link may always have this many pending requests, even if other links keep the node busy.
 const ASSURED_REQUESTS: usize = 2;
@@ -88,6 +90,8 @@ pub(super) struct MemberLink {
     /// closes the link, the cause may be this member's silence rather than a crash.
     was_silent: bool,
     freezes: FreezeDetector,
+    /// Completes when a client with workers is silent.
+    silence: Option<BoxFuture<'static, Result<()>>>,
     /// Wakes the link when one of its reservations changes.
     reservation_waker: WakerSlot,
     /// Whether bytes have arrived since the last output.
@@ -143,6 +147,7 @@ impl MemberLink {
             ping: None,
             was_silent: false,
             freezes: FreezeDetector::default(),
+            silence: None,
             successor: None,
             registration: None,
         }
@@ -559,6 +564,21 @@ impl MemberLink {
         }
     }
 
+    /// Withdraws the slots of the client's workers if it is silent.
+    fn poll_workers(&mut self, context: &mut Context<'_>) {
+        if self.silence.is_none() && self.client.workers.lock().is_empty() {
+            return;
+        }
+        let silence = self.silence.get_or_insert_with(|| {
+            let client = Arc::clone(&self.client);
+            async move { client.silence().await }.boxed()
+        });
+        if silence.poll_unpin(context).is_ready() {
+            self.silence = None;
+            self.client.withdraw_workers();
+        }
+    }
+
     /// Makes the link run regularly while it must detect freezes, or send pongs without a ping.
     fn poll_timer(&mut self, context: &mut Context<'_>) {
         // A ping can be among the frames that wait, and then only this timer causes a pong.
@@ -692,6 +712,7 @@ impl LinkEnd for MemberLink {
             // can report it as current.
             self.confirm_state();
         }
+        self.poll_workers(context);
 
         let output = self.take_output(context);
         if self.poll_revoked(context).is_ready() {
@@ -735,6 +756,7 @@ impl LinkEnd for MemberLink {
         // though the link no longer polls them.
         self.count_pending(PendingLoad::default());
         self.poll_waits();
+        self.poll_workers(context);
         if !self.waits.ready().wait(context.waker()) {
             context.waker().wake_by_ref();
         }
@@ -782,6 +804,7 @@ impl LinkEnd for MemberLink {
 
 impl Drop for MemberLink {
     fn drop(&mut self) {
+        self.client.withdraw_workers();
         self.count_pending(PendingLoad::default());
         self.client.large_request.release();
         self.client.large_response.release();

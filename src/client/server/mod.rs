@@ -19,6 +19,7 @@ use bytes::Bytes;
 pub(crate) use self::connected::ConnectedClients;
 use self::frame_pool::{FramePool, Reservation};
 use self::greeting::RefusedLink;
+use self::hand_overs::WorkerSet;
 use self::link::MemberLink;
 use self::presence::LinkPresence;
 use super::{Link, LinkEnd, LinkStream};
@@ -101,6 +102,8 @@ struct ClientServerShared {
     /// The last time, in nanoseconds, at which any link asked a quorum to confirm this member's
     /// state. The links check this time so that they do not all ask at once.
     confirming_since: AtomicU64,
+    /// The workers whose withdrawals are in flight.
+    withdrawals: Arc<Mutex<WorkerSet>>,
     request_pool: Arc<FramePool>,
     response_pool: Arc<FramePool>,
 }
@@ -154,6 +157,7 @@ impl ClientServer {
             pending_requests: AtomicUsize::new(0),
             pending_bytes: AtomicUsize::new(0),
             confirming_since: AtomicU64::new(0),
+            withdrawals: Arc::default(),
             request_pool: FramePool::new(buffers.buffer_bytes()),
             response_pool: FramePool::new(buffers.buffer_bytes()),
         };
@@ -196,6 +200,7 @@ impl ClientServer {
             server: Arc::clone(&self.shared),
             scan_turn: tasks::ScanTurn::default(),
             hand_overs: Arc::default(),
+            workers: Mutex::default(),
             ponged_at: Mutex::new(now),
             pins: Mutex::default(),
             large_request: Reservation::new(&self.shared.request_pool, &changed, now),
@@ -233,6 +238,8 @@ struct ServedClient {
     scan_turn: tasks::ScanTurn,
     /// Each wait of this client for a hand-over has a clone, which counts them.
     hand_overs: Arc<()>,
+    /// The workers that have waited for a hand-over on this link.
+    workers: Mutex<WorkerSet>,
     /// When the last pong was sent, which shows that the client was running.
     ponged_at: Mutex<Instant>,
     presence: Mutex<LinkPresence>,

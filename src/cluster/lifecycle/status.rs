@@ -95,8 +95,8 @@ impl Core {
             collected: machine.mvcc().collected(),
             keys: stats.keys as u64,
             versions: stats.versions as u64,
-            data_bytes: stats.bytes as u64 + allowance,
-            live_bytes: stats.live_bytes as u64 + allowance,
+            data_bytes: (stats.bytes as u64).saturating_add_signed(allowance),
+            live_bytes: (stats.live_bytes as u64).saturating_add_signed(allowance),
             value_bytes: machine.mvcc().value_bytes(),
             leases: machine.leases().iter().len() as u64,
             // The node fills in the other fields.

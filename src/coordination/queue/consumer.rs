@@ -48,7 +48,7 @@ pub(super) struct ReceivedHandOver {
     pub(super) revision: Revision,
     pub(super) capacity: u16,
     pub(super) jobs: Vec<ReceivedJob>,
-    pub(super) unread: Vec<JobAck>,
+    pub(super) has_unread: bool,
 }
 
 /// A job that is not decoded yet. Dropping it counts as a failed attempt.
@@ -153,12 +153,20 @@ impl Consumer {
                         revision: handed.revision,
                         capacity: handed.capacity,
                         jobs: self.hold(handed.jobs)?,
-                        unread: handed.unread,
+                        has_unread: handed.has_unread,
                     });
                 }
                 _ => return Err(unexpected_response()),
             }
         }
+    }
+
+    /// Withdraws the slots, and returns the jobs after a revision. The backend repeats the write.
+    pub(super) fn withdraw_in_background(&self, after: Revision) {
+        let store = &self.context.store;
+        let offer = Some(SlotOffer { returns_after: Some(after), ..SlotOffer::default() });
+        let command = ClaimCommand { tag: store.unique_tag(), offer, ..self.template.clone() };
+        store.write_in_background(Command::Claim(command));
     }
 
     /// Returns the number of this worker's jobs whose work has a claim.

@@ -11,6 +11,8 @@
 //!
 //! - The pending commands ask for no more jobs than the worker has free slots.
 //! - If the cluster may know a lower capacity than the worker has, a command is pending or due.
+//! - No wait for a hand-over is pending beside a command that returns jobs. The command could
+//!   otherwise release a job that the worker has started.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use crate::api::retry::{Retry, pause};
 use crate::api::{Store, run_unless};
 use crate::base::format::Format;
 use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::queue::{ClaimRef, JobAck, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES, SlotOffer};
 
@@ -36,8 +39,8 @@ const MAX_COMMANDS: usize = 4;
 /// The encoded size of an ack without its id, at most.
 const ACK_BYTES: usize = 12;
 
-/// How often an idle worker checks whether the format has risen.
-const FORMAT_CHECK: Duration = Duration::from_secs(1);
+/// How often a worker checks whether the format has risen, or the quota has room for its slots.
+const OFFER_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct JobSupply<'a> {
     consumer: &'a Consumer,
@@ -63,8 +66,12 @@ struct OfferState<'a> {
     /// The worker has received all hand-overs up to this revision.
     revision: Revision,
     next: Option<BoxFuture<'a, Result<ReceivedHandOver>>>,
-    /// The handed jobs whose values the worker lacks. Each command returns one.
-    unread: VecDeque<JobAck>,
+    /// Whether the next offer must return the jobs after `revision`, which the worker has not read.
+    must_return: bool,
+    /// Whether a wait has just failed. The worker then withdraws for the pause.
+    must_withdraw: bool,
+    /// When the quota has refused the first offer. The worker then claims without one.
+    refused_at: Option<Instant>,
 }
 
 /// Whether the worker claims jobs. It sends acks in every state.
@@ -79,7 +86,13 @@ struct SupplyRequest<'a> {
     response: BoxFuture<'a, Result<ReceivedBatch>>,
     acks: Vec<PendingAck>,
     max_jobs: usize,
-    returned: Option<JobAck>,
+    offer: Option<SlotOffer>,
+}
+
+impl SupplyRequest<'_> {
+    fn returns_jobs(&self) -> bool {
+        self.offer.as_ref().is_some_and(|offer| offer.returns_after.is_some())
+    }
 }
 
 impl<'a> JobSupply<'a> {
@@ -111,7 +124,8 @@ impl<'a> JobSupply<'a> {
         self.requests.retain(|request| !request.acks.is_empty());
         self.wake_up = None;
         if let Some(offer) = &mut self.offer {
-            offer.capacity = None;
+            *offer =
+                OfferState { revision: offer.revision, must_return: true, ..Default::default() };
         }
     }
 
@@ -135,13 +149,7 @@ impl<'a> JobSupply<'a> {
             let request = self.requests.remove(at);
             return Poll::Ready(match result {
                 Ok(batch) => Ok(self.on_response(request, batch)),
-                Err(error) => {
-                    if let Some(offer) = &mut self.offer {
-                        offer.capacity = None;
-                        offer.unread.extend(request.returned);
-                    }
-                    self.on_error(error).map(|()| Vec::new())
-                }
+                Err(error) => self.on_failed_command(&request, error).map(|()| Vec::new()),
             });
         }
         if let Some(offer) = &mut self.offer
@@ -151,10 +159,15 @@ impl<'a> JobSupply<'a> {
                 Ok(handed) => {
                     offer.revision = handed.revision;
                     offer.capacity = Some(handed.capacity.into());
-                    offer.unread.extend(handed.unread);
+                    offer.must_return = handed.has_unread;
+                    offer.refused_at = None;
                     Ok(self.accept(handed.jobs))
                 }
-                Err(error) => self.on_error(error).map(|()| Vec::new()),
+                Err(error) => {
+                    offer.must_return = true;
+                    offer.must_withdraw = true;
+                    self.on_error(error).map(|()| Vec::new())
+                }
             });
         }
         match poll_once(&mut self.wake_up, context) {
@@ -191,12 +204,31 @@ impl<'a> JobSupply<'a> {
         jobs
     }
 
+    fn on_failed_command(&mut self, request: &SupplyRequest<'_>, error: Error) -> Result<()> {
+        if let Some(offer) = &mut self.offer {
+            offer.capacity = None;
+            offer.must_return |= request.returns_jobs();
+            let has_slots = request.offer.as_ref().is_some_and(|sent| sent.slots > 0);
+            if has_slots
+                && offer.revision == Revision::default()
+                && error.kind() == ErrorKind::NoSpace
+            {
+                offer.refused_at = Some(self.consumer.context.store.now());
+                self.ready = self.ready.max(1);
+                return Ok(());
+            }
+        }
+        self.on_error(error)
+    }
+
     fn on_error(&mut self, error: Error) -> Result<()> {
         match self.state {
-            // Leave the other acks to the backend, so that a stop waits for one timeout at most.
+            // Leave the rest to the backend, so that a stop waits for one timeout at most.
             SupplyState::Stopping => {
                 self.acks.clear();
-                self.offer = None;
+                if let Some(offer) = self.offer.take() {
+                    self.consumer.withdraw_in_background(offer.revision);
+                }
             }
             _ if error.kind() == ErrorKind::Lost => return Err(error),
             SupplyState::Pausing(_) => self.retry.check(error)?,
@@ -231,6 +263,8 @@ impl<'a> JobSupply<'a> {
         }
 
         if let Some(offer) = self.offer.as_mut().filter(|offer| offer.next.is_none())
+            && !offer.must_return
+            && !self.requests.iter().any(SupplyRequest::returns_jobs)
             && !matches!(self.state, SupplyState::Pausing(_))
         {
             offer.next = Some(consumer.wait_for_hand_over(offer.revision).boxed());
@@ -251,42 +285,48 @@ impl<'a> JobSupply<'a> {
 
     /// Creates the next command, if one is due.
     fn next_command(&mut self, idle_slots: usize) -> Option<SupplyRequest<'a>> {
+        let store = &self.consumer.context.store;
         let acks = self.take_acks();
         let is_pausing = matches!(self.state, SupplyState::Pausing(_));
         let is_stopping = matches!(self.state, SupplyState::Stopping);
-        let slots = if is_stopping { 0 } else { self.slots };
-        let capacity = (idle_slots + self.consumer.held_jobs()).min(slots);
-        // After an error, only acks are due until the pause has ended.
-        let due_offer = self.offer.as_mut().filter(|_| !is_pausing);
-        let is_outdated = due_offer
+        let offer = self
+            .offer
             .as_ref()
-            .is_some_and(|offer| offer.capacity.is_none_or(|known| known < capacity));
-        let returned = due_offer.and_then(|offer| offer.unread.pop_front());
+            .filter(|offer| offer.refused_at.is_none_or(|at| store.now().since(at) >= OFFER_CHECK));
+        // A worker reads no further hand-overs during a pause.
+        let is_absent = is_stopping || (is_pausing && offer.is_some_and(|offer| offer.must_return));
+        let slots = if is_absent { 0 } else { self.slots };
+        let capacity = (idle_slots + self.consumer.held_jobs()).min(slots);
+        // After an error, only acks and one withdrawal are due until the pause has ended.
+        let is_outdated = offer.is_some_and(|offer| {
+            let is_too_low = offer.capacity.is_none_or(|known| known < capacity);
+            offer.must_withdraw || (!is_pausing && (is_too_low || offer.must_return))
+        });
+        let offer = offer.map(|offer| SlotOffer {
+            slots: slots.try_into().expect("the worker has checked its concurrency"),
+            capacity: capacity.try_into().expect("it is at most the concurrency"),
+            accepts_hand_over: self.consumer.accepts_hand_over(),
+            returns_after: offer.must_return.then_some(offer.revision),
+        });
 
         // An ack can unblock the next job of its ordering key, so it claims even if none is ready.
-        let is_ready = self.ready > 0 || is_outdated || returned.is_some();
-        let wanted = if is_ready { usize::MAX } else { acks.len() };
+        let wanted = if self.ready > 0 || is_outdated { usize::MAX } else { acks.len() };
         // A claim that the backend refuses must not make the acks fail with it.
-        let store = &self.consumer.context.store;
         let may_claim = acks.is_empty() || store.check_pending_deletions().is_ok();
         let max_jobs = if may_claim { self.free_slots(idle_slots).min(wanted) } else { 0 };
-        if acks.is_empty() && max_jobs == 0 && !is_outdated && returned.is_none() {
+        if acks.is_empty() && max_jobs == 0 && !is_outdated {
             return None;
         }
 
         self.ready = self.ready.saturating_sub(max_jobs);
-        if let Some(offer) = &mut self.offer {
-            offer.capacity = Some(capacity);
+        if let Some(state) = self.offer.as_mut().filter(|_| offer.is_some()) {
+            state.capacity = Some(capacity);
+            state.must_return = false;
+            state.must_withdraw = false;
         }
-        let offer = self.offer.is_some().then(|| SlotOffer {
-            slots: slots.try_into().expect("the worker has checked its concurrency"),
-            capacity: capacity.try_into().expect("it is at most the concurrency"),
-            accepts_hand_over: self.consumer.accepts_hand_over(),
-            returned: returned.clone(),
-        });
         let named = acks.iter().map(PendingAck::to_ack).collect();
-        let response = self.consumer.claim(named, max_jobs, offer).boxed();
-        Some(SupplyRequest { response, acks, max_jobs, returned })
+        let response = self.consumer.claim(named, max_jobs, offer.clone()).boxed();
+        Some(SupplyRequest { response, acks, max_jobs, offer })
     }
 
     /// Returns how many jobs the next request may claim.
@@ -325,7 +365,7 @@ fn has_offers(store: &Store) -> bool {
 /// Waits until the cluster accepts offers.
 async fn format_rise(store: &Store) -> Result<()> {
     while !has_offers(store) {
-        pause(store, FORMAT_CHECK).await?;
+        pause(store, OFFER_CHECK).await?;
     }
     Ok(())
 }

@@ -588,3 +588,79 @@ fn a_member_keeps_its_old_key_until_it_has_a_new_one_or_ends() {
         assert!(keys != old_keys && keys.len() == usize::from(end == "returns"), "{end}: {keys:?}");
     }
 }
+
+/// Returns the numbers of the ready and of the claimed jobs.
+fn ready_and_claimed(store: &Store) -> [usize; 2] {
+    ["/ready/", "/claimed/"]
+        .map(|part| all_keys(store).iter().filter(|key| key.contains(part)).count())
+}
+
+/// ALM-7
+#[test]
+fn a_worker_runs_without_an_offer_while_the_store_has_no_space_for_it() {
+    let (node, store) = responding_node();
+    let queue = store.queue("q");
+    let has_slots = || all_keys(&store).iter().any(|key| key.contains("~slots/"));
+    queue.enqueue("").wait().unwrap();
+    queue.enqueue("").delay(Duration::from_millis(1)).wait().unwrap();
+    node.set_quota(1);
+    let mut running = worker(&store);
+    assert!(settle(&node, &mut running.future).is_none());
+    node.tick(PAUSE);
+    assert!(settle(&node, &mut running.future).is_none());
+    assert_eq!(all_keys(&store), [""; 0]);
+
+    node.set_quota(1 << 20);
+    node.advance_clock(PAUSE);
+    queue.enqueue("").wait().unwrap();
+    assert!(settle(&node, &mut running.future).is_none());
+    assert!(has_slots());
+    assert_eq!(ready_and_claimed(&store), [0, 0]);
+}
+
+/// JOB-32
+#[test]
+fn a_worker_whose_wait_fails_keeps_only_the_jobs_that_it_runs() {
+    let (node, store) = responding_node();
+    let queue = store.queue("q");
+    let starts = Cell::new(0);
+    let worker = queue.work(async |job| {
+        starts.set(starts.get() + job.attempt());
+        pending::<Result<()>>().await
+    });
+    let mut worker = worker.concurrency(8);
+    assert!(settle(&node, &mut worker).is_none());
+
+    // The pending wait still receives the first job.
+    *node.hand_over_failure.lock() = Some(ErrorKind::Overloaded);
+    for expected in [[0, 1], [0, 2]] {
+        queue.enqueue("").wait().unwrap();
+        assert_eq!(ready_and_claimed(&store), expected);
+    }
+    assert!(settle(&node, &mut worker).is_none());
+    queue.enqueue("").wait().unwrap();
+    assert_eq!((starts.get(), ready_and_claimed(&store)), (1, [2, 1]));
+
+    node.advance_clock(PAUSE);
+    assert!(settle(&node, &mut worker).is_none());
+    assert_eq!((starts.get(), ready_and_claimed(&store)), (3, [0, 3]));
+}
+
+/// JOB-32
+#[test]
+fn a_stopping_worker_repeats_its_withdrawal() {
+    let (node, store) = responding_node();
+    let queue = store.queue("q");
+    queue.enqueue("").wait().unwrap();
+    let mut running = role(queue.work(async |_| pending::<Result<()>>().await).concurrency(8));
+    assert!(settle(&node, &mut running.future).is_none());
+
+    node.set_response(FakeResponse::Fail(ErrorKind::Overloaded));
+    running.handle.stop();
+    assert!(settle(&node, &mut running.future).is_none());
+    node.set_response(FakeResponse::Normal);
+    queue.enqueue("").wait().unwrap();
+    node.clean_up();
+    queue.enqueue("").wait().unwrap();
+    assert_eq!(ready_and_claimed(&store), [2, 1]);
+}

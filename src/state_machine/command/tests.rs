@@ -373,8 +373,8 @@ fn commands_match_their_fixture() {
 fn second_format_samples() -> [Command; 5] {
     let job = NewJob { delay: 300, start_time: Some(1 << 40), ..NewJob::default() };
     let queue = ReservedKind::Queue.directory(b"q").unwrap();
-    let returned = Some(JobAck { id: "a".into(), token: Revision::new(9) });
-    let offer = Some(SlotOffer { slots: 300, capacity: 2, accepts_hand_over: true, returned });
+    let returns_after = Some(Revision::new(9));
+    let offer = Some(SlotOffer { slots: 300, capacity: 2, accepts_hand_over: true, returns_after });
     let lease = LeaseId::new(7);
     let claim = ClaimCommand { queue: queue.clone(), lease, offer, ..ClaimCommand::default() };
     let reserve = JobCommand { queue: queue.clone(), change: JobChange::ReserveNext };

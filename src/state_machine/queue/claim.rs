@@ -180,8 +180,8 @@ impl StateMachine {
         }
 
         if let Some(offer) = &command.offer {
-            if let Some(returned) = &offer.returned {
-                self.change_jobs(0, |step| step.take_back(command, returned));
+            if let Some(after) = offer.returns_after {
+                self.take_back(command, after, max_written);
             }
             self.store_offer(member, command, offer, restriction, acks.contains(&true));
         }
@@ -231,8 +231,7 @@ impl ClaimCommand {
         if self.is_standing && (self.max_jobs == 0 || !self.acks.is_empty()) {
             return Err(Error::invalid("a standing claim needs room for a job, and has no acks"));
         }
-        let returned = self.offer.iter().filter_map(|offer| offer.returned.as_ref());
-        for ack in self.acks.iter().chain(returned) {
+        for ack in &self.acks {
             check_len("id of a job", &ack.id, MAX_ID_BYTES)?;
         }
         check_directory(&self.queue)?;

@@ -13,7 +13,7 @@ use super::claim::{MAX_STANDING_BYTES, batch_bytes};
 use super::index::ReadyRetry;
 use super::record::{JobKey, JobPart, JobRecord, SlotsRecord};
 use super::workers::Worker;
-use super::{ClaimCommand, ClaimedJob, JobAck};
+use super::{ClaimCommand, ClaimedJob};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::state_machine::unfinished::LOOKUP_COST;
@@ -31,8 +31,9 @@ pub struct SlotOffer {
     /// its claim.
     pub capacity: u16,
     pub accepts_hand_over: bool,
-    /// A job of [`HandedJobs::unread`]. The command releases it before it claims.
-    pub returned: Option<JobAck>,
+    /// The worker returns the jobs that were handed to it after this revision. The command releases
+    /// them before it claims, as far as one entry can.
+    pub returns_after: Option<Revision>,
 }
 
 /// What has happened to a worker after a revision.
@@ -43,24 +44,20 @@ pub struct HandedJobs {
     /// See [`SlotsRecord::capacity`].
     pub capacity: u16,
     pub jobs: Vec<ClaimedJob>,
-    /// The jobs whose values this member has only on disk. The worker returns them with a claim,
-    /// because a claim can wait for a disk and for a repair.
-    pub unread: Vec<JobAck>,
+    /// Whether the response lacks the next job, for example because this member has its value only
+    /// on disk. The worker then returns the job, and claims it: a claim can wait for a disk.
+    pub has_unread: bool,
 }
 
-impl_encode!(struct SlotOffer { slots, capacity, accepts_hand_over, returned });
-impl_encode!(struct HandedJobs { revision, capacity, jobs, unread });
+impl_encode!(struct SlotOffer { slots, capacity, accepts_hand_over, returns_after });
+impl_encode!(struct HandedJobs { revision, capacity, jobs, has_unread });
 
 impl HandedJobs {
-    /// Reduces the response to the name of its first job. The next request returns the others.
-    pub fn shorten(&mut self) {
-        let names = std::mem::take(&mut self.jobs).into_iter().filter_map(|job| {
-            let id = Bytes::copy_from_slice(JobKey::parse(job.value.key())?.0.id);
-            Some(JobAck { id, token: job.token })
-        });
-        let first = names.chain(self.unread.drain(..)).min_by_key(|job| job.token);
-        self.revision = first.as_ref().map_or(self.revision, |job| job.token);
-        self.unread.extend(first);
+    /// Leaves all jobs of the response unread. `after` is the revision of the request.
+    pub fn shorten(&mut self, after: Revision) {
+        if !self.jobs.is_empty() {
+            *self = Self { revision: after, jobs: Vec::new(), has_unread: true, ..*self };
+        }
     }
 }
 
@@ -101,6 +98,35 @@ impl StateMachine {
         if stored != Some(&record) {
             self.change_jobs(0, |step| step.put_slots(queue, lease, &record));
         }
+    }
+
+    /// Releases the jobs that were handed to the worker of `command` after a revision, each at a
+    /// revision of its own, until the store has `max_written` records.
+    pub(super) fn take_back(
+        &mut self,
+        command: &ClaimCommand,
+        after: Revision,
+        max_written: usize,
+    ) {
+        let view = self.mvcc.view();
+        let mut unread = Vec::new();
+        for key in self.jobs.handed_claims(command.lease, after) {
+            self.examined += LOOKUP_COST;
+            let token = view.get(key).expect("the index has only live keys").create_revision();
+            // An extension writes the record of an earlier claim again.
+            if token > after && key.starts_with(&command.queue) {
+                unread.push((token, Vec::from(key)));
+            }
+        }
+        unread.sort_unstable();
+        for (_, key) in unread {
+            if self.mvcc.written() >= max_written {
+                break;
+            }
+            self.change_jobs(0, |step| step.end_with_lease(&key, false));
+        }
+        // Another hand-over could leave them unread again, so the workers must claim them.
+        self.jobs.take_supplied_queues();
     }
 
     /// Identifies the process of a worker. Clients with one name and one address count as one.
@@ -187,13 +213,12 @@ impl StateMachine {
             if bytes > MAX_STANDING_BYTES && handed.revision > after {
                 return Some(handed);
             }
-            handed.revision = token;
             // Only a faulty request has the tag of a hand-over, and so a larger job.
             if value.lacks_value() || bytes > MAX_STANDING_BYTES {
-                handed.unread.push(JobAck { id: Bytes::copy_from_slice(job.id), token });
-            } else {
-                handed.jobs.push(ClaimedJob::new(token, value, &JobRecord::of(&claim)));
+                return Some(HandedJobs { has_unread: true, ..handed });
             }
+            handed.revision = token;
+            handed.jobs.push(ClaimedJob::new(token, value, &JobRecord::of(&claim)));
         }
         handed.revision = handed.revision.max(worker.changed_at);
         (handed.revision > after).then_some(handed)

@@ -226,7 +226,7 @@ impl JobIndex {
             JobPart::Start => {
                 self.starts.remove(&(start_deadline(kv), kv.key().into()));
             }
-            JobPart::Pause => self.remove_pause(job.queue),
+            JobPart::Pause => self.resume(job.queue, |queue| queue.is_paused = false),
             JobPart::Worker => {
                 self.totals.workers -= 1;
                 self.shrink_queue(job.queue, |queue| queue.counts.workers -= 1);
@@ -240,7 +240,7 @@ impl JobIndex {
                 self.shrink_queue(job.queue, |queue| queue.workers.set_failures(job.id, None));
             }
             JobPart::Reservation if kv.lease().is_some() => {
-                self.shrink_queue(job.queue, |queue| queue.is_reserved = false);
+                self.resume(job.queue, |queue| queue.is_reserved = false);
             }
             JobPart::Value
             | JobPart::Error
@@ -302,9 +302,10 @@ impl JobIndex {
         }
     }
 
-    fn remove_pause(&mut self, directory: &[u8]) {
-        let queue = self.queues.get_mut(directory).expect("the pause is in the index");
-        queue.is_paused = false;
+    /// Removes what has kept the workers from the ready jobs of a queue. These count as new jobs.
+    fn resume(&mut self, directory: &[u8], remove: impl FnOnce(&mut QueueIndex)) {
+        let queue = self.queues.get_mut(directory).expect("the key is in the index");
+        remove(queue);
         if !queue.ready.is_empty() {
             *entry(&mut self.arrivals, directory) = queue.ready.len();
             self.supplied.insert(Bytes::copy_from_slice(directory));
@@ -361,7 +362,7 @@ impl JobIndex {
     }
 
     /// Returns the bytes that are set aside for future errors of the jobs.
-    pub(in crate::state_machine) fn unused_allowance(&self) -> usize {
+    pub(in crate::state_machine) fn unused_allowance(&self) -> isize {
         self.allowance.unused()
     }
 
@@ -423,7 +424,7 @@ impl JobIndex {
     }
 
     /// Returns the keys of the hand-overs to `lease` that were written after a revision, in order.
-    pub(super) fn handed_claims(
+    pub(in crate::state_machine) fn handed_claims(
         &self,
         lease: LeaseId,
         after: Revision,

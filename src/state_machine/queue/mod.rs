@@ -51,10 +51,10 @@ pub use self::claim::{
 pub use self::hand_over::{HandedJobs, SlotOffer};
 pub use self::index::{JobIndex, QueueCounts};
 #[cfg(feature = "internals")]
-pub use self::record::{FailureRecord, SlotsRecord};
+pub use self::record::FailureRecord;
 pub use self::record::{
-    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, StartRecord,
-    WorkerRecord, receipt,
+    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, SlotsRecord,
+    StartRecord, WorkerRecord, receipt, slots_key,
 };
 pub(super) use self::step::{JobContext, JobStep};
 pub(super) use self::validator::JobValidator;

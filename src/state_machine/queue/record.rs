@@ -494,10 +494,6 @@ impl FailureRecord {
         self.by.push((lease, process));
         self.by.drain(..self.by.len().saturating_sub(KEPT_FAILURES));
     }
-
-    pub(super) fn last_lease(&self) -> Option<LeaseId> {
-        self.by.last().map(|(lease, _)| *lease)
-    }
 }
 
 /// Returns a reader of the value of `kv`, if every member has that value in memory.
@@ -509,6 +505,11 @@ fn pinned_value(kv: &KeyValue) -> Option<ByteReader> {
 /// can have it too.
 pub fn receipt(id: &[u8], enqueued_at: Revision) -> String {
     format!("{:x}-{}", enqueued_at.get(), String::from_utf8_lossy(id))
+}
+
+/// Returns the key of the [`SlotsRecord`] of the worker with `lease`.
+pub fn slots_key(queue: &[u8], lease: LeaseId) -> Bytes {
+    JobKey { queue, id: worker_name(lease).as_bytes() }.of(JobPart::Slots)
 }
 
 /// Returns the end of the keys of the worker with `lease`.

@@ -80,7 +80,7 @@ fn batch(tag: u64, max_jobs: usize) -> ClaimCommand {
 }
 
 fn offer(slots: u16) -> SlotOffer {
-    SlotOffer { slots, capacity: slots, accepts_hand_over: true, returned: None }
+    SlotOffer { slots, capacity: slots, accepts_hand_over: true, returns_after: None }
 }
 
 fn claim_command(time_limit: u64) -> Command {
@@ -180,9 +180,8 @@ impl QueueTester {
             24 => return Command::Claim(ClaimCommand { is_standing: true, ..batch(span, 2) }),
             25 => return Command::WallTime { time: span / 2 },
             26..30 => {
-                let returned = JobAck { id: claim.id, token: claim.token };
                 let offer = SlotOffer {
-                    returned: Some(returned).filter(|_| kind == 26),
+                    returns_after: (kind == 26).then_some(Revision::new(span)),
                     ..offer(number / 2)
                 };
                 let max_jobs = usize::from(bits >> 3) % 3;

@@ -1,13 +1,12 @@
 //! The rule that chooses the worker of a job, from format 2 on.
 //!
-//! A ready job goes to the worker with the smallest *share* of its slots in use. A job that a
-//! worker has failed counts toward that share until it ends or fails elsewhere. So a broken worker,
-//! which fails fast, does not look idle.
+//! A ready job goes to the worker with the smallest *share* of its slots in use. A broken worker
+//! fails fast, and so looks idle. So a *failing* worker gets a first attempt only if no other
+//! worker has a free slot, or as a *trial*. Only a success shows that it works again.
 //!
 //! A retry waits for a worker with a better [`RetryRank`], while other jobs pass:
-//! - After [`RETRY_WAIT_MS`], any worker may take it, unless it is the last attempt. A *failing*
-//!   worker takes only one at a time, and that long after its last failure. Only a success shows
-//!   that it works again.
+//! - After [`RETRY_WAIT_MS`], any worker may take it, unless it is the last attempt. A failing
+//!   worker takes only one at a time, and that long after its last failure.
 //! - Any attempt stops waiting for a worker that has begun no job for [`BUSY_WAIT_MS`].
 //!
 //! Like the rest of the index, all of this is derived from keys (`record.rs`).
@@ -21,10 +20,12 @@ use super::record::{FailureRecord, SlotsRecord};
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::Position;
 
-/// How long a retry waits for a preferred worker, unless it is the last attempt.
+/// How long a retry waits for a preferred worker, unless it is the last attempt. It is also the
+/// first pause between trials.
 const RETRY_WAIT_MS: u64 = 1_000;
 
-/// How long any retry waits for a preferred worker that begins no job.
+/// How long any retry waits for a preferred worker that begins no job. It is also the longest
+/// pause between trials.
 const BUSY_WAIT_MS: u64 = 60_000;
 
 /// A worker is failing after this many failures without a success.
@@ -36,7 +37,7 @@ const MAX_EXAMINED: usize = 64;
 /// The workers of one queue, and the failures of its jobs.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct QueueWorkers {
-    /// Each lease that has slots, a claim, or the last failure of a job.
+    /// Each lease that has slots or a claim.
     leases: BTreeMap<LeaseId, LeaseLoad>,
     /// The workers that have not withdrawn.
     by_share: BTreeSet<WorkerOrder>,
@@ -50,7 +51,6 @@ pub(super) struct LeaseLoad {
     pub(super) slots: Option<(SlotsRecord, Revision)>,
     /// When each claim has begun, and the position of its record.
     pub(super) claims: BTreeSet<(u64, Position)>,
-    failed_jobs: usize,
 }
 
 /// Sorts the workers with a free slot first, by their shares.
@@ -95,12 +95,7 @@ impl QueueWorkers {
 
     /// Replaces the failures of the job with this error name.
     pub(super) fn set_failures(&mut self, name: &[u8], record: Option<FailureRecord>) {
-        if let Some(lease) = self.failures.remove(name).and_then(|old| old.last_lease()) {
-            self.change(lease, |load| load.failed_jobs -= 1);
-        }
-        if let Some(lease) = record.as_ref().and_then(FailureRecord::last_lease) {
-            self.change(lease, |load| load.failed_jobs += 1);
-        }
+        self.failures.remove(name);
         self.failures.extend(record.map(|record| (JobId::from_slice(name), record)));
     }
 
@@ -143,12 +138,24 @@ impl QueueWorkers {
         ready: &'a ReadyJobs,
         filter: impl Fn(&ReadyRetry) -> bool,
     ) -> Option<&'a [u8]> {
-        let fresh = ready.fresh.first();
+        let fresh = ready.fresh.first().filter(|_| self.may_begin(now, worker));
         let earlier = ready.retries.iter().take_while(|(key, _)| fresh.is_none_or(|at| *key < at));
         let retry = earlier
             .take(MAX_EXAMINED)
             .find(|(_, retry)| filter(retry) && self.may_retry(now, worker, retry));
         retry.map(|(key, _)| key).or(fresh).map(|(_, id)| &**id)
+    }
+
+    /// Returns whether `worker` may take a first attempt.
+    fn may_begin(&self, now: u64, worker: Worker<'_>) -> bool {
+        let Some(failed_trials) = worker.record.streak.checked_sub(FAILING_STREAK) else {
+            return true;
+        };
+        // A trial can cost a job its only attempt, so the pause doubles.
+        let pause = RETRY_WAIT_MS.saturating_mul(2_u64.saturating_pow(failed_trials.into()));
+        let is_trial = worker.claim_count() == 0
+            && now.saturating_sub(worker.record.failed_at) >= pause.min(BUSY_WAIT_MS);
+        is_trial || self.present().take_while(Worker::has_free_slot).all(Worker::is_failing)
     }
 
     fn may_retry(&self, now: u64, worker: Worker<'_>, retry: &ReadyRetry) -> bool {
@@ -187,8 +194,12 @@ impl Worker<'_> {
     /// Returns the share as a fixed-point number. A slot that the worker has not opened is in use.
     pub(super) fn share(&self) -> u64 {
         let closed = usize::from(self.record.slots.saturating_sub(self.record.capacity));
-        let used = self.claim_count() + closed + self.load.failed_jobs;
+        let used = self.claim_count() + closed;
         ((used as u64) << u16::BITS) / u64::from(self.record.slots.max(1))
+    }
+
+    fn is_failing(self) -> bool {
+        self.record.streak >= FAILING_STREAK
     }
 
     fn last_claim_at(&self) -> u64 {
@@ -197,7 +208,7 @@ impl Worker<'_> {
 
     fn rank(&self, failures: &FailureRecord) -> RetryRank {
         RetryRank {
-            is_failing: self.record.streak >= FAILING_STREAK,
+            is_failing: self.is_failing(),
             process: failures.by.iter().rposition(|(_, process)| *process == self.record.process),
             worker: failures.by.iter().rposition(|(lease, _)| *lease == self.lease),
         }

@@ -298,24 +298,66 @@ fn the_rates_of_jobs_are_limited_only_by_the_commits() {
     }
 }
 
-/// JOB-26
+/// JOB-36: In 20 s, a broken worker has three failures, and trials after 1, 2, 4 and 8 s.
 #[test]
 fn a_broken_worker_gets_few_jobs() {
-    let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
-    let failures = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&failures);
-    let broken = scenario.store("a").queue("q").work(move |_| {
-        counted.fetch_add(1, Ordering::Relaxed);
-        ready(Err::<(), _>("the mount is missing"))
-    });
-    scenario.start(broken.concurrency(16).max_attempts(2).ttl(HOUR));
-    let healthy = ["b", "c"].map(|member| scenario.start_worker(&scenario.store(member), 16, 2));
-    for _ in 0..100 {
-        scenario.submit("a", "20", MILLISECOND * 50);
+    for (millis, max_attempts) in [("20", 2), ("8000", 2), ("8000", 1)] {
+        let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
+        let failures = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&failures);
+        let broken = scenario.store("a").queue("q").work(move |_| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            ready(Err::<(), _>("the mount is missing"))
+        });
+        scenario.start(broken.concurrency(16).max_attempts(max_attempts).ttl(HOUR));
+        let start = |member| scenario.start_worker(&scenario.store(member), 16, max_attempts);
+        let healthy = ["b", "c"].map(start);
+        for _ in 0..40 {
+            scenario.submit("a", millis, SECOND / 2);
+        }
+        scenario.run(SECOND * 2);
+        let failures = failures.load(Ordering::Relaxed);
+        assert!((4..=7).contains(&failures), "{failures} of {millis} ms, {max_attempts} attempts");
+        let killed = if max_attempts == 1 { failures } else { 0 };
+        assert_eq!(counts(&healthy).iter().sum::<usize>(), 40 - killed);
     }
-    scenario.run(SECOND * 2);
-    assert_eq!(counts(&healthy).iter().sum::<usize>(), 100);
-    assert!(failures.load(Ordering::Relaxed) <= 8, "{failures:?}");
+}
+
+/// JOB-36
+#[test]
+fn a_failing_worker_gets_its_share_again_after_a_trial() {
+    let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
+    let failing = scenario.start_worker(&scenario.store("a"), 16, 1);
+    for _ in 0..3 {
+        scenario.submit("a", "bad", MILLISECOND * 10);
+    }
+    let workers = [failing, scenario.start_worker(&scenario.store("b"), 16, 1)];
+    scenario.submit("a", "3600000", SECOND);
+    assert_eq!(counts(&workers), [3, 1]);
+    scenario.submit("a", "0", SECOND / 10);
+    for _ in 0..5 {
+        scenario.submit("a", "3600000", MILLISECOND * 50);
+    }
+    assert_eq!(counts(&workers), [4 + 3, 3]);
+}
+
+/// JOB-33
+#[test]
+fn a_reservation_holds_up_a_burst_only_until_its_claim() {
+    for max_attempts in [3, 1] {
+        let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
+        let starts = scenario.start_worker(&scenario.store("a"), 16, max_attempts);
+        let store = scenario.store("b");
+        let queue = store.queue("q");
+        let claimed = scenario.start(queue.claim());
+        // A new worker makes the member reserve the next job.
+        let other = scenario.start_worker(&scenario.store("c"), 16, max_attempts);
+        let burst = Vec::from_iter((0..12).map(|_| Op::from(queue.enqueue("1000"))));
+        scenario.wait(store.txn().then(burst)).unwrap();
+        scenario.run(MILLISECOND * 20);
+        assert!(claimed.lock().is_some());
+        assert_eq!(counts(&[starts, other]).iter().sum::<usize>(), 11, "{max_attempts}");
+    }
 }
 
 /// JOB-34
@@ -378,4 +420,24 @@ fn a_job_whose_value_is_on_disk_reaches_a_worker_without_an_attempt() {
     scenario.run(SECOND / 3);
     assert_eq!(counts(&workers).iter().sum::<usize>(), 30);
     assert!(scenario.wait(queue.counts()).unwrap().is_empty());
+}
+
+/// JOB-32
+#[test]
+fn handed_jobs_whose_values_are_on_disk_are_fetched_in_batches() {
+    let config = |config: Config| config.value_memory_bytes(0).snapshot_count(10);
+    let scenario = Scenario::of(Builder::new(Seed::new(7)).config(config));
+    let store = scenario.store("a");
+    let starts = scenario.start_worker(&store, 500, 3);
+    let job = |_| Op::from(store.queue("q").enqueue(format!("{:0100}", 60_000)).delay(SECOND * 3));
+    for _ in 0..25 {
+        scenario.wait(store.txn().then(Vec::from_iter((0..20).map(job)))).unwrap();
+    }
+    for _ in 0..20 {
+        scenario.wait(store.put("k", "")).unwrap();
+    }
+    let before = scenario.applied_entries();
+    scenario.run(SECOND * 4);
+    let entries = scenario.applied_entries() - before;
+    assert!(starts.lock().len() == 500 && entries < 100, "{entries} entries");
 }

@@ -436,6 +436,25 @@ fn a_worker_receives_no_job_while_it_is_silent() {
     assert_eq!(*attempts.lock(), [1]);
 }
 
+/// JOB-32: the first job ends the wait of the worker, which then sends no other.
+#[test]
+fn a_frozen_or_dead_worker_is_withdrawn_from_a_busy_queue() {
+    for is_dead in [false, true] {
+        let scenario = Scenario::for_workers();
+        let queue = scenario.client("worker", "a").queue("q");
+        scenario.start(queue.work(|_| pending::<Result<()>>()).concurrency(8).ttl(HOUR));
+        scenario.cluster.pause_client("worker", HOUR).unwrap();
+        scenario.add_jobs("a", 1);
+        scenario.run(SECOND / 10);
+        if is_dead {
+            scenario.cluster.crash_client("worker").unwrap();
+        }
+        scenario.enqueue_after("a", SECOND * 5 / 2);
+        scenario.run(SECOND * 3);
+        assert_eq!(scenario.job_state("a"), (JobState::Ready, 0), "dead: {is_dead}");
+    }
+}
+
 /// JOB-8: the leader freezes, the work succeeds, and the grace period ends before the election.
 #[test]
 fn the_stop_of_a_worker_does_not_overtake_its_acks() {

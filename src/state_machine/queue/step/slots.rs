@@ -7,9 +7,8 @@ use super::{JobStep, NO_LEASE};
 use crate::base::codec::Encode;
 use crate::base::ids::LeaseId;
 use crate::state_machine::queue::record::{
-    JobKey, JobPart, JobRecord, JobState, SlotsRecord, worker_name,
+    JobKey, JobPart, JobRecord, JobState, SlotsRecord, slots_key,
 };
-use crate::state_machine::queue::{ClaimCommand, JobAck};
 
 /// What the end of a claim says about its worker.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,9 +25,7 @@ impl JobStep<'_, '_> {
         lease: LeaseId,
         record: &SlotsRecord,
     ) {
-        let name = worker_name(lease);
-        let key = JobKey { queue, id: name.as_bytes() }.buffered(JobPart::Slots);
-        self.put_indexed(&key, &record.encode(), lease);
+        self.put_indexed(&slots_key(queue, lease), &record.encode(), lease);
         self.index.note_worker_change(queue, lease);
     }
 
@@ -62,18 +59,6 @@ impl JobStep<'_, '_> {
     /// Deletes the failures of a job that will not run again.
     pub(super) fn delete_failures(&mut self, job: JobKey<'_>, record: &JobRecord) {
         self.delete(&JobKey { id: &record.error_name(job.id), ..job }.buffered(JobPart::Failures));
-    }
-
-    /// Releases a job that the worker of `command` has not started, if it still has the claim.
-    pub(in crate::state_machine::queue) fn take_back(
-        &mut self,
-        command: &ClaimCommand,
-        returned: &JobAck,
-    ) {
-        let job = JobKey { queue: &command.queue, id: &returned.id };
-        if let Some(record) = self.take_claim(job, returned.token, command.lease) {
-            self.release(job, record, 0);
-        }
     }
 
     /// Keeps the workers from the next ready job. Returns false if that changes nothing.

@@ -1,6 +1,7 @@
 //! Tests of the command that acknowledges and claims several jobs, and of standing claims.
 
 use super::*;
+use crate::mvcc::Record;
 use crate::state_machine::{KeyIdentity, MAX_CHANGES, Rejection, Restriction};
 
 const SPENT: CommandResponse = CommandResponse::Rejected(Rejection::ClaimSpent);
@@ -169,4 +170,28 @@ fn a_worker_whose_conditions_cannot_be_stored_receives_no_hand_over() {
         let handed = tester.0.handed_jobs(&claim.queue, LEASE, Revision::default()).unwrap();
         assert_eq!((handed.capacity, handed.jobs.len()), (1, usize::from(is_handed_over)));
     }
+}
+
+/// JOB-14: The first release has counted the same bytes for a job.
+#[test]
+fn a_job_counts_with_one_error_before_and_after_its_failure() {
+    let counted = |tester: &QueueTester| {
+        let size = |kv: &KeyValue| Record::size_of(kv.key().len(), kv.value_len());
+        let part = |kv: &KeyValue| JobKey::parse(kv.key()).unwrap().1;
+        let sizes = tester.keys().into_iter().map(|kv| match part(&kv) {
+            JobPart::Value => size(&kv) + Record::size_of(kv.key().len(), SHORT_REASON_BYTES),
+            JobPart::Error | JobPart::Failures => 0,
+            _ => size(&kv),
+        });
+        sizes.sum::<usize>() as u64
+    };
+    let mut tester = QueueTester::with_jobs(100, &[0]);
+    assert_eq!(tester.0.mvcc.live_bytes(), counted(&tester));
+
+    tester.claim(ClaimCommand { offer: Some(offer(1)), ..batch(1, 1) });
+    let claim = tester.first_claim();
+    let reason = vec![b'x'; SHORT_REASON_BYTES].into();
+    tester.apply(&Command::Job(job(JobChange::Fail { claim, reason, is_permanent: false })));
+    assert!(tester.keys().iter().any(|kv| JobKey::parse(kv.key()).unwrap().1 == JobPart::Failures));
+    assert_eq!(tester.0.mvcc.live_bytes(), counted(&tester));
 }

@@ -253,10 +253,8 @@ impl Replay {
             acks.push(was_held);
         }
 
-        let at = self.model.revision().next();
-        let was_returned = self.jobs.take_back(command, at);
-        if was_returned {
-            self.adopt_revision(at)?;
+        while has_room(&self.model) && self.jobs.take_back(command, self.model.revision().next()) {
+            self.adopt_revision(self.model.revision().next())?;
         }
         // No rule specifies the number that identifies a process.
         let at = self.model.revision().next();

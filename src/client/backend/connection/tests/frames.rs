@@ -14,8 +14,8 @@ use crate::mvcc::{
 use crate::requests::{ChunkPage, ChunkQuery, Freshness, KeyHash, Limits, Lookup, Response};
 use crate::requests::{LeaseInfo, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
+use crate::state_machine::queue::HandedJobs;
 use crate::state_machine::queue::{ClaimResponse, ClaimedJob, JobEffect, JobResponse, JobState};
-use crate::state_machine::queue::{HandedJobs, JobAck};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{CommandResponse, KeyIdentity, LeaseKeys, MemberRejection, Rejection};
 use crate::state_machine::{EntryRole, Turn, TurnQuery};
@@ -345,8 +345,8 @@ fn the_frames_of_a_member_match_their_fixture() {
     };
     assert_fixture("member-frames", messages.into_iter().map(encode));
     let risen = MemberMessage::FormatRisen(Format::SECOND);
-    let unread = vec![JobAck { id: "a".into(), token: REVISION }];
-    let handed = HandedJobs { revision: REVISION, capacity: 300, jobs: Vec::new(), unread };
+    let handed =
+        HandedJobs { revision: REVISION, capacity: 300, jobs: Vec::new(), has_unread: true };
     let handed = MemberMessage::Reply { id: 1, response: Response::Handed(Box::new(handed)) };
     assert_fixture_of(Format::SECOND, "member-frames", [risen, handed].map(encode));
     let wait = Lookup::AwaitHandOver { queue: "queue".into(), lease: LEASE, after: REVISION };

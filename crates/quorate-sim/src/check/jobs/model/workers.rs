@@ -22,13 +22,19 @@ const EXAMINED_RETRIES: usize = 64;
 pub type WorkerName = (Bytes, LeaseId);
 
 impl ReferenceJobs {
-    /// Releases the job that `command` returns. Returns whether its claim was valid.
+    /// Releases the next job that `command` returns. Returns false if there is none.
     pub fn take_back(&mut self, command: &ClaimCommand, at: Revision) -> bool {
-        let Some(job) = command.offer.as_ref().and_then(|offer| offer.returned.clone()) else {
+        let Some(after) = command.offer.as_ref().and_then(|offer| offer.returns_after) else {
             return false;
         };
-        let claim = ClaimRef { id: job.id, token: job.token, lease: command.lease };
-        let Some(name) = self.held(&command.queue, &claim) else { return false };
+        let claims =
+            self.of_queue(&command.queue).filter_map(|(name, job)| Some((name, job.claim?)));
+        let unread = claims.filter(|(_, claim)| {
+            claim.lease == command.lease && claim.tag == 0 && claim.token > after
+        });
+        let Some((name, claim)) = unread.min_by_key(|(_, claim)| claim.token) else { return false };
+        let name = name.clone();
+        let claim = ClaimRef { id: name.id.clone(), token: claim.token, lease: command.lease };
         self.change_claim(&name, &JobChange::Release { claim, delay: 0 }, at);
         true
     }
@@ -149,6 +155,8 @@ impl ReferenceJobs {
     pub(super) fn next_job(&self, worker: &WorkerName, is_claim: bool) -> Option<JobName> {
         let record = self.slots.get(worker)?;
         let mut ready = Vec::from_iter(self.claimable(&worker.0));
+        let may_begin = self.may_begin(worker);
+        ready.retain(|(_, job)| may_begin || job.attempts > 0);
         ready.sort_by_key(|(_, job)| (job.priority, job.positions.in_queue));
         let may_take = |(position, (_, job)): &(usize, (_, &ReferenceJob))| {
             let is_last = job.attempts + 1 >= record.policy.max_attempts;
@@ -158,6 +166,18 @@ impl ReferenceJobs {
                     && self.may_retry(worker, job, is_last))
         };
         ready.into_iter().enumerate().find(may_take).map(|(_, (name, _))| name.clone())
+    }
+
+    fn may_begin(&self, worker: &WorkerName) -> bool {
+        let SlotsRecord { streak, failed_at, .. } = self.slots[worker];
+        let double = |pause: u64, _| (2 * pause).min(BUSY_WAIT_MS);
+        let pause = (FAILING_STREAK..streak).fold(RETRY_WAIT_MS, double);
+        let is_preferred = |(other, record): (_, &SlotsRecord)| {
+            record.streak < FAILING_STREAK && self.has_free_slot(other)
+        };
+        streak < FAILING_STREAK
+            || (self.now >= failed_at + pause && self.claims_of(worker).count() == 0)
+            || !self.workers_of(&worker.0).any(is_preferred)
     }
 
     fn may_retry(&self, worker: &WorkerName, job: &ReferenceJob, is_last: bool) -> bool {
@@ -185,10 +205,7 @@ impl ReferenceJobs {
 
     fn share(&self, worker: &WorkerName) -> usize {
         let SlotsRecord { slots, capacity, .. } = self.slots[worker];
-        let has_failed =
-            |job: &ReferenceJob| job.failed_by.last().is_some_and(|last| last.0 == worker.1);
-        let failed = self.of_queue(&worker.0).filter(|(_, job)| has_failed(job)).count();
-        let used = self.claims_of(worker).count() + usize::from(slots - capacity) + failed;
+        let used = self.claims_of(worker).count() + usize::from(slots - capacity);
         (used << u16::BITS) / usize::from(slots)
     }
 

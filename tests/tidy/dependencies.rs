@@ -200,7 +200,6 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &[
             "src/api/direct_reads.rs",
             "src/requests/backend.rs",
-            "src/client/server/link.rs",
             "src/client/server/relay.rs",
             "crates/quorate-sim/src/",
         ],

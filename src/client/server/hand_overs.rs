@@ -104,8 +104,7 @@ impl ServedClient {
     }
 
     fn has_open_slots(&self, queue: &[u8], lease: LeaseId) -> bool {
-        let local = self.server.backend.local().expect("a node serves clients");
-        let Ok(reader) = local.reader() else { return false };
+        let Ok(reader) = self.local_data().reader() else { return false };
         let stored = reader.get(&slots_key(queue, lease), None).ok().and_then(|(_, kv)| kv);
         stored.is_some_and(|kv| SlotsRecord::of(&kv).slots > 0)
     }

@@ -595,7 +595,7 @@ impl MemberLink {
     }
 
     fn is_current_within(&self, age: Duration) -> bool {
-        let local = self.client.server.backend.local().expect("a node serves clients");
+        let local = self.client.local_data();
         local.leads_alone() || local.is_current_within(age)
     }
 

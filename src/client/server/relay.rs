@@ -19,7 +19,7 @@ use crate::base::codec::checksum;
 use crate::base::ids::LeaseId;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{HolderId, Request, response_lost};
+use crate::requests::{HolderId, LocalData, Request, response_lost};
 use crate::state_machine::{
     ClientStamp, Command, CommandResponse, KeyIdentity, Rejection, decode_request,
 };
@@ -141,8 +141,11 @@ impl ServedClient {
 
     /// Returns whether a client with this name has granted `lease`.
     pub(super) fn has_granted(&self, lease: LeaseId) -> bool {
-        let local = self.server.backend.local().expect("a node serves clients");
-        local.clients_of(&[lease]).values().any(|name| *name == self.name)
+        self.local_data().clients_of(&[lease]).values().any(|name| *name == self.name)
+    }
+
+    pub(super) fn local_data(&self) -> &dyn LocalData {
+        self.server.backend.local().expect("a node serves clients")
     }
 
     /// Checks whether missing permission caused a revocation to fail with `LeaseNotFound`.

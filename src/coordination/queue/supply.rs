@@ -68,7 +68,7 @@ struct OfferState<'a> {
     next: Option<BoxFuture<'a, Result<ReceivedHandOver>>>,
     /// Whether the next offer must return the jobs after `revision`, which the worker has not read.
     must_return: bool,
-    /// Whether a wait has just failed. The worker then withdraws for the pause.
+    /// Whether a wait has just ended, and a pause delays the next one. The worker then withdraws.
     must_withdraw: bool,
     /// When the quota has refused the first offer. The worker then claims without one.
     refused_at: Option<Instant>,
@@ -160,6 +160,7 @@ impl<'a> JobSupply<'a> {
                     offer.revision = handed.revision;
                     offer.capacity = Some(handed.capacity.into());
                     offer.must_return = handed.has_unread;
+                    offer.must_withdraw = matches!(self.state, SupplyState::Pausing(_));
                     offer.refused_at = None;
                     Ok(self.accept(handed.jobs))
                 }
@@ -289,12 +290,13 @@ impl<'a> JobSupply<'a> {
         let acks = self.take_acks();
         let is_pausing = matches!(self.state, SupplyState::Pausing(_));
         let is_stopping = matches!(self.state, SupplyState::Stopping);
-        let offer = self
-            .offer
-            .as_ref()
-            .filter(|offer| offer.refused_at.is_none_or(|at| store.now().since(at) >= OFFER_CHECK));
+        // An offer that the quota refuses must not make the acks fail with it.
+        let may_repeat =
+            |refused_at| acks.is_empty() && store.now().since(refused_at) >= OFFER_CHECK;
+        let offer = self.offer.as_ref().filter(|offer| offer.refused_at.is_none_or(may_repeat));
         // A worker reads no further hand-overs during a pause.
-        let is_absent = is_stopping || (is_pausing && offer.is_some_and(|offer| offer.must_return));
+        let is_absent =
+            is_stopping || (is_pausing && offer.is_some_and(|offer| offer.next.is_none()));
         let slots = if is_absent { 0 } else { self.slots };
         let capacity = (idle_slots + self.consumer.held_jobs()).min(slots);
         // After an error, only acks and one withdrawal are due until the pause has ended.

@@ -648,6 +648,25 @@ fn a_worker_whose_wait_fails_keeps_only_the_jobs_that_it_runs() {
 
 /// JOB-32
 #[test]
+fn an_ack_does_not_undo_the_withdrawal_of_a_pausing_worker() {
+    let (node, store) = responding_node();
+    let queue = store.queue("q");
+    let work_time = Duration::from_millis(1);
+    let worker = queue.work(async |_| crate::api::retry::pause(&store, work_time).await);
+    let mut worker = worker.concurrency(8);
+    assert!(settle(&node, &mut worker).is_none());
+
+    *node.hand_over_failure.lock() = Some(ErrorKind::Overloaded);
+    queue.enqueue("").wait().unwrap();
+    assert!(settle(&node, &mut worker).is_none());
+    node.advance_clock(work_time);
+    assert!(settle(&node, &mut worker).is_none());
+    queue.enqueue("").wait().unwrap();
+    assert_eq!(ready_and_claimed(&store), [1, 0]);
+}
+
+/// JOB-32
+#[test]
 fn a_stopping_worker_repeats_its_withdrawal() {
     let (node, store) = responding_node();
     let queue = store.queue("q");

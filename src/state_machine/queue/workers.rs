@@ -2,7 +2,8 @@
 //!
 //! A ready job goes to the worker with the smallest *share* of its slots in use. A broken worker
 //! fails fast, and so looks idle. So a *failing* worker gets a first attempt only if no other
-//! worker has a free slot, or as a *trial*. Only a success shows that it works again.
+//! worker has a free slot and the job has further attempts, or as a *trial*. Only a success shows
+//! that it works again.
 //!
 //! A retry waits for a worker with a better [`RetryRank`], while other jobs pass:
 //! - After [`RETRY_WAIT_MS`], any worker may take it, unless it is the last attempt. A failing
@@ -155,7 +156,10 @@ impl QueueWorkers {
         let pause = RETRY_WAIT_MS.saturating_mul(2_u64.saturating_pow(failed_trials.into()));
         let is_trial = worker.claim_count() == 0
             && now.saturating_sub(worker.record.failed_at) >= pause.min(BUSY_WAIT_MS);
-        is_trial || self.present().take_while(Worker::has_free_slot).all(Worker::is_failing)
+        let is_only_attempt = worker.record.policy.is_last_attempt(0);
+        let mut rivals =
+            self.present().take_while(|other| is_only_attempt || other.has_free_slot());
+        is_trial || rivals.all(Worker::is_failing)
     }
 
     fn may_retry(&self, now: u64, worker: Worker<'_>, retry: &ReadyRetry) -> bool {

@@ -325,6 +325,21 @@ fn a_broken_worker_gets_few_jobs() {
 
 /// JOB-36
 #[test]
+fn a_broken_worker_does_not_kill_a_backlog() {
+    let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
+    let healthy = scenario.start_worker(&scenario.store("b"), 2, 1);
+    let broken = scenario.store("a").queue("q").work(|_| ready(Err::<(), _>("no mount")));
+    scenario.start(broken.max_attempts(1).ttl(HOUR));
+    for _ in 0..40 {
+        scenario.submit("a", "1000", MILLISECOND * 10);
+    }
+    scenario.run(SECOND * 20);
+    let killed = 40 - healthy.lock().len();
+    assert!(killed <= 7, "{killed} jobs");
+}
+
+/// JOB-36
+#[test]
 fn a_failing_worker_gets_its_share_again_after_a_trial() {
     let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
     let failing = scenario.start_worker(&scenario.store("a"), 16, 1);

@@ -169,11 +169,12 @@ impl ReferenceJobs {
     }
 
     fn may_begin(&self, worker: &WorkerName) -> bool {
-        let SlotsRecord { streak, failed_at, .. } = self.slots[worker];
+        let SlotsRecord { streak, failed_at, policy, .. } = self.slots[worker];
         let double = |pause: u64, _| (2 * pause).min(BUSY_WAIT_MS);
         let pause = (FAILING_STREAK..streak).fold(RETRY_WAIT_MS, double);
         let is_preferred = |(other, record): (_, &SlotsRecord)| {
-            record.streak < FAILING_STREAK && self.has_free_slot(other)
+            record.streak < FAILING_STREAK
+                && (policy.max_attempts <= 1 || self.has_free_slot(other))
         };
         streak < FAILING_STREAK
             || (self.now >= failed_at + pause && self.claims_of(worker).count() == 0)

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -B
-"""Counts the instructions and allocations of a put, a get and a lock cycle in two commits.
+"""Counts the instructions and allocations of a put, a get, a lock and a job in two commits.
 
     benches/load/instructions.py BEFORE [AFTER]
 
@@ -20,8 +20,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 # The workload, the members, the callers, and the seconds. Puts run long enough for compactions.
-CASES = [("put", 1, 1024, 30), ("put", 3, 1024, 60), ("get-lin", 1, 64, 5), ("get-lin", 3, 64, 5)]
-CASES += [("lock-cycle", 1, 1024, 30)]
+CASES = [("put", 1, 1024, 30), ("put", 3, 1024, 60)]
+WORKLOADS = ["put", "get-lin", "lock-cycle", "jobs"]
+CASES += [(workload, 3, callers, 5) for workload in WORKLOADS for callers in (1, 64)]
 # A call of the allocator in the output of callgrind. Growing an allocation counts too.
 ALLOCATOR_CALL = r"^cfn=(?:malloc|calloc|realloc|posix_memalign)\ncalls=(\d+)"
 
@@ -52,7 +53,7 @@ def run(program, workload, members, callers, seconds):
         valgrind = "valgrind -q --tool=callgrind --fair-sched=yes --compress-strings=no".split()
         options = f"--members {members} --concurrency {callers} --seconds {seconds} --warm 0"
         # With the default timers, a member that valgrind slows down would lose its leadership.
-        options += " --keys 10000 --heartbeat-ms 500 --election-ms 5000"
+        options += " --keys 10000 --heartbeat-ms 500 --election-ms 5000 --job-loads steady"
         command = [program, workload, *options.split(), "--dir", folder]
         result = json.loads(output(*valgrind, f"--callgrind-out-file={counts}", *command))
         profile = counts.read_text()

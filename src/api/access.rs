@@ -12,7 +12,9 @@ use crate::mvcc::{IntoBytes, KeyRange, RangeSet};
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::{JobCommand, NewJob};
 use crate::state_machine::reserved::{ReservedKey, ReservedKind};
-use crate::state_machine::txn::{CompareTarget, DeleteCommand, OpCommand, PutCommand, TxnCommand};
+use crate::state_machine::txn::{
+    CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand, PutCommand, TxnCommand,
+};
 use crate::state_machine::{Command, QueuedKeys, Restriction};
 
 /// The keys that a [restricted](crate::Store::restricted) handle or a [client](crate::client) may
@@ -313,10 +315,10 @@ impl Access {
                 Err(self.denied("choose the id of a lease"))
             }
             Command::ExtendedPut(extended) => {
-                let also_reads = extended.put.prev || extended.if_absent;
-                self.check_write(&KeyRange::key(&extended.put.key), also_reads)
+                let ExtendedPutCommand { ttl: _, scope: _, if_absent, put } = &**extended;
+                self.check_put(put, *if_absent)
             }
-            Command::Put(put) => self.check_put(put),
+            Command::Put(put) => self.check_put(put, false),
             Command::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
             Command::Txn(txn) => self.check_txn(txn),
             Command::Job(job) => self.check_job(job),
@@ -352,8 +354,10 @@ impl Access {
         Ok(())
     }
 
-    fn check_put(&self, put: &PutCommand) -> Result<()> {
-        self.check_write(&KeyRange::key(&put.key), put.prev)
+    fn check_put(&self, put: &PutCommand, also_reads: bool) -> Result<()> {
+        // List every field, because a new option can reveal something about the key.
+        let PutCommand { key, value: _, lease: _, prev, ignore_value: _, ignore_lease: _ } = put;
+        self.check_write(&KeyRange::key(key), *prev || also_reads)
     }
 
     pub(super) fn check_txn(&self, txn: &TxnCommand) -> Result<()> {
@@ -404,7 +408,7 @@ impl Access {
     fn check_op(&self, op: &OpCommand) -> Result<()> {
         match op {
             OpCommand::Range(query) => self.check_read(&query.range),
-            OpCommand::Put(put) => self.check_put(put),
+            OpCommand::Put(put) => self.check_put(put, false),
             OpCommand::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
             OpCommand::Txn(txn) => self.check_txn(txn),
             OpCommand::Job(job) => self.check_job(job),

@@ -9,7 +9,7 @@ use super::kv::write_error;
 use crate::api::Store;
 use crate::error::Result;
 use crate::mvcc::{IntoBytes, KeyRange};
-use crate::requests::{Lookup, Request};
+use crate::requests::{read, wait};
 use crate::state_machine::{AttributeChanges, Command, CommandResponse, check_attribute_changes};
 
 /// A handle to the attributes: replicated data of the application that is not part of the keys.
@@ -114,7 +114,7 @@ impl Attributes {
 
 async fn list(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes, Bytes)>> {
     range.check()?;
-    context.submit::<()>(Request::Read).await?;
+    context.submit(read::Barrier).await?;
     list_local(context, range).await
 }
 
@@ -122,16 +122,14 @@ async fn list_local(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes
     let scope = context.store.scope();
     let range = scope.full_range(range)?;
     scope.check_maintenance("read attributes")?;
-    let found: Vec<(Bytes, Bytes)> =
-        context.submit(Request::lookup(Lookup::Attributes(range))).await?;
+    let found = context.submit(read::Attributes { range }).await?;
     Ok(found.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
 }
 
 /// Waits until the version number of the node's attributes exceeds `after`.
 pub(crate) fn attributes_changed(store: &Store, after: u64) -> Call<()> {
     let changed = Call::new(store, async move |context| {
-        context.store.start(Request::AttributesChanged(after), Duration::MAX)?.await?;
-        Ok(())
+        context.store.start(wait::AttributesChange { after }, Duration::MAX)?.await
     });
     changed.waits_until("the attributes changed")
 }

@@ -9,7 +9,7 @@ use crate::base::ids::Revision;
 use crate::base::wall_clock::since_epoch;
 use crate::error::{Error, Result};
 use crate::mvcc::IntoBytes;
-use crate::requests::{InitialData, Request};
+use crate::requests::{InitialData, control};
 
 /// The limit of [`Bootstrap::above_revision`]. A cluster that begins there has 3 * 10^17 revisions
 /// left until 2^61, the highest revision with which data can be converted to a backup.
@@ -82,8 +82,7 @@ pub(crate) fn bootstrap(store: &Store, data: Result<InitialData>) -> Call<()> {
     let call = Call::new(store, async move |context| {
         let data = data?;
         check_above_revision(data.above_revision)?;
-        context.store.start(Request::Bootstrap(data), Duration::MAX)?.await?;
-        Ok(())
+        context.store.start(control::Bootstrap { data }, Duration::MAX)?.await
     });
     call.waits_until("the cluster was bootstrapped")
 }

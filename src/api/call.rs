@@ -28,10 +28,10 @@ use std::time::Duration;
 pub(crate) use self::background::{on_response, run_after};
 use self::deadline::{CallTimeout, Obstacle, enforce_timeout};
 pub(crate) use self::lazy::LazyCall;
-pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContext, Submitted};
+pub(crate) use self::method_call::{Method, MethodCall, PlainCall, SubmitContext, Submitted};
 pub use self::notice::Notice;
 pub(crate) use self::poll_monitor::PollMonitor;
-pub(crate) use self::response::{FromResponse, PendingResponse, unexpected_response};
+pub(crate) use self::response::PendingResponse;
 pub(crate) use self::steps::{Steps, StepsLeft, yield_now};
 pub(crate) use self::task::BackgroundTask;
 use super::kv::encode_command;
@@ -41,7 +41,7 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::sync::thread::{self, Thread};
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Request, Scheduler};
+use crate::requests::{Scheduler, TypedRequest};
 use crate::state_machine::{Command, CommandResponse};
 
 /// The extra time that a blocking call waits after its timeout, so that the node's own timeout
@@ -378,18 +378,11 @@ impl CallContext {
 
     /// Proposes a command.
     pub(crate) async fn write(&self, command: &Command) -> Result<CommandResponse> {
-        let payload = encode_command(&self.store, command)?;
-        self.submit_write(Request::Write(payload)).await
+        self.submit(encode_command(&self.store, command)?).await
     }
 
-    /// Submits a request that may take effect even if no response arrives.
-    pub(super) async fn submit_write(&self, request: Request) -> Result<CommandResponse> {
-        MethodCall::new(&self.store, PlainMethod::<_, true>::new(request)).complete(self).await
-    }
-
-    /// Submits a request that is not a write.
-    pub(crate) async fn submit<R: FromResponse>(&self, request: Request) -> Result<R> {
-        MethodCall::new(&self.store, PlainMethod::<_, false>::new(request)).complete(self).await
+    pub(crate) async fn submit<R: TypedRequest>(&self, request: R) -> Result<R::Response> {
+        MethodCall::plain(&self.store, request).complete(self).await
     }
 }
 
@@ -400,6 +393,11 @@ pub(crate) trait BuiltRequest: Future<Output = Result<Self::Response>> + Sized {
     fn with_timeout(self, timeout: Duration) -> Self;
 
     fn block(self) -> Result<Self::Response>;
+}
+
+/// Returns the error for a response that has the right type, but contradicts its request.
+pub(crate) fn faulty_response(content: &str) -> Error {
+    Error::corrupt(format!("the member has responded with {content}: see its log"))
 }
 
 pub(crate) fn polled_after_completion() -> Error {

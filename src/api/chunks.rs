@@ -23,14 +23,14 @@ use futures_core::stream::{FusedStream, Stream};
 
 use super::read_query::{Read, ReadQuery, impl_freshness_options};
 use crate::api::Store;
-use crate::api::call::{FromResponse, MethodCall, PendingResponse, Steps, impl_call};
+use crate::api::call::{MethodCall, PendingResponse, Steps, impl_call};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::Result;
 use crate::mvcc::{
     KeyRange, KeyValue, KeyValues, MissingValues, MvccReader, ReservedKeys, RevisionPin,
 };
-use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
+use crate::requests::{ChunkPage, ChunkQuery, Freshness, read};
 
 /// The number of keys in the first chunk.
 const FIRST_CHUNK_KEYS: usize = 10;
@@ -146,9 +146,9 @@ enum ChunksState {
     /// The next chunk can be read or requested.
     Idle,
     /// A client waits for the next page from its member.
-    Requested(PendingResponse),
+    Requested(PendingResponse<ChunkPage>),
     /// Some values of the page are not in memory, and the node is reading them from disk.
-    Loading(ChunkPage, PendingResponse),
+    Loading(ChunkPage, PendingResponse<Vec<KeyValue>>),
     Received(ChunkPage),
     Ended,
 }
@@ -217,6 +217,7 @@ impl ChunkedRead {
 }
 
 impl ReadQuery for ChunksQuery {
+    type Lookup = read::Chunk;
     type Response = RangeChunks;
 
     fn prepare(&mut self, store: &Store) -> Result<()> {
@@ -235,17 +236,16 @@ impl ReadQuery for ChunksQuery {
         Ok(Steps::Done(RangeChunks { pin: Some(pin), ..chunks }))
     }
 
-    fn to_lookup(&self, freshness: Freshness) -> Lookup {
-        Lookup::Chunk { query: self.first.clone(), freshness }
+    fn to_lookup(&self, freshness: Freshness) -> read::Chunk {
+        read::Chunk { query: self.first.clone(), freshness }
     }
 
     fn convert(
         &mut self,
         store: &Store,
-        response: Response,
+        page: ChunkPage,
         _: Option<Instant>,
     ) -> Result<Steps<RangeChunks>> {
-        let page = ChunkPage::from_response(response)?;
         Ok(Steps::Done(self.stream(store, page.revision, ChunksState::Received(page))))
     }
 }
@@ -286,14 +286,14 @@ impl RangeChunks {
                         self.state = ChunksState::Requested(pending);
                         return Poll::Pending;
                     };
-                    ChunksState::Received(ChunkPage::from_response(response?)?)
+                    ChunksState::Received(response?)
                 }
                 ChunksState::Loading(mut page, mut pending) => {
                     let Poll::Ready(response) = Pin::new(&mut pending).poll(context) else {
                         self.state = ChunksState::Loading(page, pending);
                         return Poll::Pending;
                     };
-                    page.replace_stubs(Vec::from_response(response?)?);
+                    page.replace_stubs(response?);
                     ChunksState::Received(page)
                 }
                 ChunksState::Received(page) => return Poll::Ready(Ok(Some(page))),
@@ -316,7 +316,7 @@ impl RangeChunks {
         }
 
         let freshness = Freshness { at_least: self.revision, ..Freshness::default() };
-        let request = Request::lookup(Lookup::Chunk { query: self.query.clone(), freshness });
+        let request = read::Chunk { query: self.query.clone(), freshness };
         self.store
             .start(request, self.store.backend_limits().request_timeout)
             .map(ChunksState::Requested)

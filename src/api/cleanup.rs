@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::Store;
-use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
+use super::call::{CallContext, PlainCall, on_response};
 use super::kv::encode_command;
 use super::lag::record_round_trip;
 use super::retry::{MIN_PAUSE, pause};
@@ -14,10 +14,10 @@ use crate::base::ids::LeaseId;
 use crate::base::time::Instant;
 use crate::error::{Error, Result};
 use crate::requests::{
-    LeavingKey, PendingDeletion, Request, Submission, SubmitMode, must_repeat_cleanup,
+    LeavingKey, PendingDeletion, ResponseValue, Submission, SubmitMode, must_repeat_cleanup,
 };
 use crate::state_machine::txn::TxnCommandResponse;
-use crate::state_machine::{Command, CommandResponse, KeyAge};
+use crate::state_machine::{Command, CommandResponse, EncodedCommand, KeyAge};
 
 /// The deletion of a key that its caller no longer needs: see [`PendingDeletion::of_key`].
 ///
@@ -57,8 +57,8 @@ impl KeyDeletion {
     ) -> Result<bool> {
         let store = self.store.clone();
         let key = self.key.clone();
-        let payload = encode_command(&store, &self.pending().command);
-        let tracked = TrackedTxn::new(&store, payload, move |result| {
+        let encoded = encode_command(&store, &self.pending().command);
+        let tracked = TrackedTxn::new(&store, encoded, move |result| {
             if result.is_err() {
                 self.run_in_background();
                 on_failure();
@@ -85,7 +85,7 @@ impl KeyDeletion {
 /// holder can mark its key as lost before the transaction is submitted.
 pub(crate) struct ReleaseTxn {
     converter: TxnConverter,
-    payload: BytesMut,
+    encoded: EncodedCommand,
 }
 
 impl ReleaseTxn {
@@ -101,8 +101,8 @@ impl ReleaseTxn {
         txn.call.merge_values().await?;
         let command = txn.call.to_command()?;
         command.check(store.backend_limits().max_txn_ops, store.scope().prefix_len())?;
-        let payload = encode_command(store, &Command::Txn(command))?;
-        Ok(Self { converter: txn.call.into_converter(), payload })
+        let encoded = encode_command(store, &Command::Txn(command))?;
+        Ok(Self { converter: txn.call.into_converter(), encoded })
     }
 
     /// Runs the transaction. If it fails, `deletion` runs in the background instead.
@@ -111,9 +111,9 @@ impl ReleaseTxn {
         deletion: KeyDeletion,
         context: &CallContext,
     ) -> Result<TxnResponse> {
-        let Self { converter, payload } = self;
+        let Self { converter, encoded } = self;
         let key = deletion.key.clone();
-        let tracked = TrackedTxn::new(&converter.store, Ok(payload), move |result| {
+        let tracked = TrackedTxn::new(&converter.store, Ok(encoded), move |result| {
             if result.is_err() {
                 deletion.run_in_background();
             }
@@ -146,7 +146,7 @@ impl Store {
     fn repeat_in_background(&self, pending: PendingDeletion) {
         let leaving_keys = &self.backend().caller_state().holders.leaving;
         let leaving = pending.key.clone().map(|key| LeavingKey::new(leaving_keys, key));
-        let request = Request::Write(pending.encode());
+        let request = pending.encode();
         let (submission, receiver) =
             Submission::new(request, self.backend_limits().request_timeout);
         let backend = Arc::clone(self.backend());
@@ -197,7 +197,7 @@ impl Store {
 /// ends first, `cleanup` does not run. In that case the backend also stops renewing its leases. So
 /// if the transaction has attached a key to such a lease, the key expires.
 pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> {
-    call: MethodCall<PlainMethod<CommandResponse, true>>,
+    call: PlainCall<CommandResponse>,
     /// `None` after the response has arrived.
     cleanup: Option<F>,
     /// The full key that the write or its cleanup deletes. It becomes a [`LeavingKey`] if this
@@ -207,11 +207,10 @@ pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'sta
 }
 
 impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
-    /// `payload` is the result of [`encode_command`].
-    pub(super) fn new(store: &Store, payload: Result<BytesMut>, cleanup: F) -> Result<Self> {
-        match payload {
-            Ok(payload) => {
-                let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
+    pub(super) fn new(store: &Store, encoded: Result<EncodedCommand>, cleanup: F) -> Result<Self> {
+        match encoded {
+            Ok(encoded) => {
+                let call = PlainCall::plain(store, encoded);
                 Ok(Self {
                     call,
                     cleanup: Some(cleanup),
@@ -270,9 +269,9 @@ pub(crate) async fn run_tracked(
 ) -> Result<TxnResponse> {
     let command = txn.call.to_command().map(Command::Txn);
     let converter = Arc::new(txn.call.into_converter());
-    let payload = command.and_then(|command| encode_command(&converter.store, &command));
+    let encoded = command.and_then(|command| encode_command(&converter.store, &command));
     let shared = Arc::clone(&converter);
-    let tracked = TrackedTxn::new(&converter.store, payload, move |result| {
+    let tracked = TrackedTxn::new(&converter.store, encoded, move |result| {
         cleanup(result.and_then(|response| shared.convert_now(response)).as_ref());
     });
     converter.convert_now(tracked?.run(context).await?)

@@ -8,12 +8,12 @@ use crate::api::{Members, Store};
 use crate::base::ids::NodeId;
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Request, stopping_error};
+use crate::requests::{control, read, stopping_error};
 
 /// Creates a call that transfers the leadership to another member.
 pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
     Call::new(store, async move |context| {
-        context.submit(Request::Transfer { to, is_explicit: true }).await
+        context.submit(control::Transfer { to, is_explicit: true }).await
     })
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn check_readiness(store: &Store, timeout: Duration) -> Call<()> {
 async fn wait_until_ready(context: &CallContext, timeout: Duration) -> Result<()> {
     let deadline = context.store.now().after(timeout);
     check_not_stopping(&context.store)?;
-    context.submit::<()>(Request::Probe).await?;
+    context.submit(read::Probe).await?;
     wait_for_final_role(&context.store, deadline).await?;
     check_not_stopping(&context.store)
 }
@@ -49,7 +49,7 @@ async fn wait_until_ready(context: &CallContext, timeout: Duration) -> Result<()
 pub(crate) fn begin_stop(store: &Store) {
     store.backend().caller_state().stopping.set();
     // This fails only if the node has ended, and then nothing is left to announce.
-    let _ = store.start(Request::BeginStop, Duration::MAX);
+    let _ = store.start(control::BeginStop, Duration::MAX);
 }
 
 fn check_not_stopping(store: &Store) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Reads that bypass the event loop. Here a handle behaves differently on a node and on a client.
 //!
 //! On a node, the caller's task reads the published state, so even a large read adds no work to the
-//! event loop. A client sends a [`Lookup`], which its member runs with [`Store::look_up`].
+//! event loop. A client sends a request, which its member runs with the functions of this file.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -20,21 +20,22 @@ use crate::base::vec_map::{VecMap, VecSet};
 use crate::error::{Error, Result};
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage, ReservedKeys, RevisionPin};
 use crate::requests::{
-    ChunkQuery, Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response,
+    ChunkPage, ChunkQuery, Freshness, LocalData, MAX_NAMED_LEASES, Request, Response,
+    ResponseValue, read, wait,
 };
+use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{KeyIdentity, QueueSummary};
 
 impl<Q: ReadQuery> Method for Read<Q> {
+    /// The response to the lookup of a client, or to the wait of a node.
     type BackendResponse = Response;
     type Response = Q::Response;
-    const IS_WRITE: bool = false;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let store = context.store;
         self.query.prepare(store)?;
         self.deadline = context.deadline();
         let Some(local) = store.backend().local() else {
-            return context.submit(Request::lookup(self.query.to_lookup(self.freshness)));
+            return context.submit(self.query.to_lookup(self.freshness).into());
         };
         if is_fresh(local, &self.freshness)? {
             let reader = check_reached(local.reader()?, &self.freshness)?;
@@ -45,7 +46,11 @@ impl<Q: ReadQuery> Method for Read<Q> {
 
     fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<Q::Response>> {
         let Some(local) = store.backend().local() else {
-            return self.query.convert(store, response, self.deadline);
+            return self.query.convert(
+                store,
+                ResponseValue::from_response(response)?,
+                self.deadline,
+            );
         };
         let reader = check_reached(local.response_reader()?, &self.freshness)?;
         self.query.run(store, reader, self.deadline)
@@ -53,29 +58,16 @@ impl<Q: ReadQuery> Method for Read<Q> {
 }
 
 impl Store {
-    /// Starts a lookup on a node or a client, and returns the remaining steps.
+    /// Starts a read-only transaction on a node, and returns the remaining steps.
     ///
     /// This does not check whether the handle may read the keys: the caller must do that.
-    pub(crate) async fn look_up(
+    pub(crate) async fn look_up_keys(
         &self,
-        lookup: Lookup,
+        read::Keys { txn, freshness }: read::Keys,
         timeout: Duration,
-    ) -> Result<Steps<Response>> {
-        let is_node = !self.is_client();
-        match lookup {
-            Lookup::Keys { txn, freshness } if is_node => {
-                let reader = self.fresh_reader(freshness, timeout).await?;
-                read_in_steps(self, reader, &txn, None, |_, response| Response::Keys(response))
-            }
-            Lookup::Chunk { query, freshness } if is_node => {
-                self.look_up_chunk(&query, freshness, timeout, &mut None).await
-            }
-            Lookup::AwaitRevision(revision) if is_node => {
-                Ok(Steps::of(self.with_scope(Scope::default()).await_revision(revision)))
-            }
-            Lookup::AwaitKeyGone(key) if is_node => Ok(Steps::of(self.clone().await_key_gone(key))),
-            other => self.start(Request::lookup(other), timeout)?.await.map(Steps::Done),
-        }
+    ) -> Result<Steps<TxnCommandResponse>> {
+        let reader = self.fresh_reader(freshness, timeout).await?;
+        read_in_steps(self, reader, &txn, None, |_, response| response)
     }
 
     /// Starts to read a chunk on a node. `pin` is the pin of the previous chunk, if there is one.
@@ -86,41 +78,45 @@ impl Store {
         freshness: Freshness,
         timeout: Duration,
         pin: &mut Option<RevisionPin>,
-    ) -> Result<Steps<Response>> {
+    ) -> Result<Steps<ChunkPage>> {
         let reader = self.fresh_reader(freshness, timeout).await?;
         let pinned = pin.take().map_or_else(|| reader.pin(query.at), Ok)?;
         let (page, missing) = read_chunk(reader, &pinned, query, ReservedKeys::Included)?;
         *pin = page.more.then_some(pinned);
-        Ok(self.finish_read(page, missing, None, |_, page| Response::Chunk(page)))
+        Ok(self.finish_read(page, missing, None, |_, page| page))
     }
 
     /// Waits until the node's state satisfies `freshness`, and returns the node's reader.
     async fn fresh_reader(&self, freshness: Freshness, timeout: Duration) -> Result<&MvccReader> {
         if !is_fresh(self.local_data(), &freshness)? {
-            self.submit::<()>(wait_request(&freshness), timeout).await?;
+            self.submit(wait_request(&freshness), timeout).await?;
         }
         check_reached(self.reader()?, &freshness)
     }
 
-    /// Waits until this node has reached `revision`. The handle must cover the whole store.
-    async fn await_revision(self, revision: Revision) -> Result<Response> {
-        while self.info().revision < revision {
+    /// Waits until this node, or the member of this client, has reached `revision`.
+    pub(crate) async fn await_revision(&self, revision: Revision) -> Result<()> {
+        if self.is_client() {
+            return self.start(wait::Progress { revision }, Duration::MAX)?.await;
+        }
+        let store = self.with_scope(Scope::default());
+        while store.info().revision < revision {
             // Watch all keys, because a change to any key can advance the store to `revision`.
-            let watch = self.watch(KeyRange::all()).include_reserved();
+            let watch = store.watch(KeyRange::all()).include_reserved();
             let mut watcher = watch.from_revision(revision).start()?;
             poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
         }
-        Ok(Response::Done)
+        Ok(())
     }
 
     /// Waits until this node sees that `key` was deleted or detached from its lease.
-    async fn await_key_gone(self, key: KeyIdentity) -> Result<Response> {
+    pub(crate) async fn await_key_gone(&self, key: KeyIdentity) -> Result<()> {
         let name = self.scope().strip_key(&key.key);
         loop {
             // Leave out the value, which may be corrupt or need a request to the node.
             let found = self.range(KeyRange::key(&name)).keys_only().serializable().await?;
             if !found.kvs.first().is_some_and(|kv| key.matches(kv)) {
-                return Ok(Response::Done);
+                return Ok(());
             }
 
             let watch = self.watch(KeyRange::key(&name));
@@ -129,7 +125,7 @@ impl Store {
             // counts as gone, even if a later put has attached it again.
             while let Some(Ok(batch)) = watcher.next().await {
                 if batch.events().iter().any(|event| !key.matches(event.kv())) {
-                    return Ok(Response::Done);
+                    return Ok(());
                 }
             }
         }
@@ -230,7 +226,11 @@ fn is_fresh(local: &dyn LocalData, freshness: &Freshness) -> Result<bool> {
 
 /// Returns the request that waits until a state that is not [fresh](is_fresh) can be read.
 fn wait_request(freshness: &Freshness) -> Request {
-    if freshness.serializable && !has_bound(freshness) { Request::AwaitJoin } else { Request::Read }
+    if freshness.serializable && !has_bound(freshness) {
+        read::Joined.into()
+    } else {
+        read::Barrier.into()
+    }
 }
 
 fn has_bound(freshness: &Freshness) -> bool {
@@ -263,7 +263,7 @@ pub(crate) async fn member_names(
     if members.is_empty() {
         return Ok(VecMap::new());
     }
-    context.submit(Request::lookup(Lookup::MemberNames)).await
+    context.submit(read::MemberNames).await
 }
 
 /// Returns the names of the clients that have granted the leases of these keys.
@@ -283,8 +283,7 @@ pub(crate) async fn client_names(
         context.store.backend_limits().max_request_bytes / (longest + size_of::<u64>());
     let mut names = BTreeMap::new();
     for keys in keys.chunks(fitting_keys.clamp(1, MAX_NAMED_LEASES)) {
-        let request = Request::lookup(Lookup::ClientNames(keys.to_vec()));
-        names.extend(context.submit::<Vec<(LeaseId, String)>>(request).await?);
+        names.extend(context.submit(read::ClientNames { keys: keys.to_vec() }).await?);
     }
     Ok(names)
 }

@@ -31,7 +31,7 @@ use crate::base::sync::{Mutex, OnceLock};
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::requests::{HolderId, Lookup, Request, Response};
+use crate::requests::{HolderId, Response, wait};
 use crate::state_machine::queue::JobKey;
 use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 
@@ -108,7 +108,7 @@ enum KeyMonitor {
 enum KeyLookup {
     /// See [`Fence::unmonitored`].
     NotStarted,
-    Pending(PendingResponse),
+    Pending(PendingResponse<()>),
     /// The member has responded that the key is gone, or the request has failed.
     Ended(EndCause),
 }
@@ -152,7 +152,7 @@ impl Fence {
             return Ok(());
         }
         // Submit without the lock, because that can run wakers.
-        let request = Request::lookup(Lookup::AwaitKeyGone(self.identity.clone()));
+        let request = wait::KeyGone { key: self.identity.clone() };
         let response = self.store.start(request, Duration::MAX)?;
         let mut lookup = lookup.lock();
         if matches!(*lookup, KeyLookup::NotStarted) {
@@ -436,7 +436,7 @@ impl KeyLookup {
         if let Self::Pending(response) = self {
             let waker = Waker::from(wakers());
             match Pin::new(response).poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(Ok(_)) => *self = Self::Ended(EndCause::KeyGone),
+                Poll::Ready(Ok(())) => *self = Self::Ended(EndCause::KeyGone),
                 Poll::Ready(Err(error)) => *self = Self::Ended(EndCause::Unwatched(error)),
                 Poll::Pending => {}
             }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, mem};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::call::{Method, MethodCall, Steps, StepsLeft, SubmitContext, Submitted, impl_call};
 use super::fence::check_fence_count;
@@ -21,7 +21,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 use crate::requests::Limits;
 use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
-use crate::state_machine::{Attempt, Command, CommandResponse, Restriction};
+use crate::state_machine::{Attempt, Command, CommandResponse, EncodedCommand, Restriction};
 
 /// The maximum size of the stamp that a client adds to each command.
 ///
@@ -254,8 +254,6 @@ impl Method for PutMethod {
     type BackendResponse = CommandResponse;
     type Response = PutResponse;
 
-    const IS_WRITE: bool = true;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         // Move the key and the value instead of cloning them, because the first clone of a `Bytes`
         // can allocate.
@@ -419,8 +417,6 @@ impl Method for DeleteMethod {
     type BackendResponse = CommandResponse;
     type Response = DeleteResponse;
 
-    const IS_WRITE: bool = true;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let range = context.store.scope().full_range(self.delete.range.clone())?;
         context.write(&Command::Delete(DeleteCommand { range, ..self.delete }))
@@ -452,7 +448,7 @@ impl From<Delete> for Op {
 /// - The command is invalid or too large.
 /// - The data that the command adds exceeds the quota. For a client, the quota is checked when its
 ///   member encodes the command again.
-pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMut> {
+pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<EncodedCommand> {
     encode_attempt(store, command, None)
 }
 
@@ -461,7 +457,7 @@ pub(super) fn encode_attempt(
     store: &Store,
     command: &Command,
     attempt: Option<Attempt>,
-) -> Result<BytesMut> {
+) -> Result<EncodedCommand> {
     command.check()?;
     let scope = store.scope();
     scope.check_command(command)?;
@@ -473,11 +469,11 @@ pub(super) fn encode_attempt(
     if !restriction.fences.is_empty() {
         scope.check_fences()?;
     }
-    let payload = command.encode_with(&restriction);
+    let encoded = EncodedCommand::restricted(command, &restriction);
 
-    check_request_size(payload.len(), &store.backend_limits())?;
+    check_request_size(encoded.payload.len(), &store.backend_limits())?;
     store.backend().check_quota(command)?;
-    Ok(payload)
+    Ok(encoded)
 }
 
 fn check_request_size(bytes: usize, limits: &Limits) -> Result<()> {
@@ -494,7 +490,7 @@ pub(crate) fn encode_relayed(
     store: &Store,
     command: &Command,
     mut sent: Restriction,
-) -> Result<BytesMut> {
+) -> Result<EncodedCommand> {
     let access = store.scope().access().expect("a client is restricted");
     let limits = store.backend_limits();
     access.check_command(command)?;
@@ -513,9 +509,9 @@ pub(crate) fn encode_relayed(
 
     access.limit_attempt(command, &mut sent)?;
     sent.attributes.extend(access.restriction(command).attributes);
-    let payload = command.encode_with(&sent);
-    check_request_size(payload.len().saturating_sub(MAX_STAMP_BYTES), &limits)?;
-    Ok(payload)
+    let encoded = EncodedCommand::restricted(command, &sent);
+    check_request_size(encoded.payload.len().saturating_sub(MAX_STAMP_BYTES), &limits)?;
+    Ok(encoded)
 }
 
 /// Returns the error for a write that did not succeed.

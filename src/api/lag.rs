@@ -23,7 +23,7 @@ use crate::base::escaped::Escaped;
 use crate::base::sync::oneshot;
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::Request;
+use crate::requests::read;
 
 /// Waits until the backend is fast enough to enter a wait queue within the timeout of the call.
 ///
@@ -96,12 +96,12 @@ fn admit(context: &CallContext, directory: &Bytes, permits: Option<usize>) -> Re
 /// Records the duration of a linearizable read, and warns if it shows a lag.
 async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
     let started_at = store.now();
-    let read = store.start(Request::Read, timeout)?;
+    let barrier = store.start(read::Barrier, timeout)?;
     let (sender, receiver) = oneshot::channel();
     let handle = store.unfenced();
     // The backend notes the time, because a caller that is rarely polled would never seem fast.
     let _task = BackgroundTask::spawn(store, async move {
-        let result = read.await.map(drop);
+        let result = barrier.await;
         record_round_trip(&handle, started_at, result.is_ok());
         // The caller may have given up.
         let _ = sender.send(result);

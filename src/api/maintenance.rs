@@ -1,15 +1,13 @@
 //! Compactions and hashes.
 
-use super::call::{
-    Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, unexpected_response, yield_now,
-};
+use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, yield_now};
 use super::kv::{encode_command, write_error};
 use super::response::{CompactResponse, HashResponse, Header};
 use crate::api::Store;
 use crate::base::ids::Revision;
 use crate::error::Result;
 use crate::mvcc::STEP_KEYS;
-use crate::requests::{KeyHash, Lookup, Request, Response};
+use crate::requests::{HashResult, KeyHash, read, write};
 use crate::state_machine::{Command, CommandResponse};
 
 /// A request that discards old versions, created by [`Store::compact`](crate::Store::compact).
@@ -76,16 +74,14 @@ impl Method for CompactMethod {
     type BackendResponse = CommandResponse;
     type Response = CompactResponse;
 
-    const IS_WRITE: bool = true;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         context.store.scope().check_whole_store("a compaction")?;
         let command = Command::Compact { revision: self.revision };
         if !self.physical {
             return context.write(&command);
         }
-        let payload = encode_command(context.store, &command)?;
-        context.submit(Request::Compact(payload))
+        let command = encode_command(context.store, &command)?;
+        context.submit(write::Compact { command })
     }
 
     fn finish(
@@ -157,25 +153,22 @@ impl HashRead {
 }
 
 impl Method for HashMethod {
-    type BackendResponse = Response;
+    type BackendResponse = HashResult;
     type Response = HashResponse;
-
-    const IS_WRITE: bool = false;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         context.store.scope().check_whole_store("a hash")?;
         context.store.scope().check_maintenance("hash the store")?;
-        context.submit(Request::lookup(Lookup::Hash(self.at)))
+        context.submit(read::Hash { at: self.at })
     }
 
-    fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<HashResponse>> {
+    fn finish(&mut self, store: &Store, response: HashResult) -> Result<Steps<HashResponse>> {
         let history = match response {
-            Response::Pinned(history) => *history,
-            Response::Hash(KeyHash { current, value, revision, compacted }) => {
+            HashResult::Pinned(history) => *history,
+            HashResult::Done(KeyHash { current, value, revision, compacted }) => {
                 let header = Header::new(store, current);
                 return Ok(Steps::Done(HashResponse { header, hash: value, revision, compacted }));
             }
-            _ => return Err(unexpected_response()),
         };
 
         // The node has not computed the hash. It has only protected its history from garbage

@@ -15,8 +15,8 @@ use crate::base::ids::{Index, NodeId};
 use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
 use crate::config::check_text;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::Request;
-use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange};
+use crate::requests::{read, wait};
+use crate::state_machine::{Command, CommandResponse, EncodedCommand, InviteCommand, MemberChange};
 
 /// A handle that lists and changes the members of a cluster: see [`Node::members`].
 ///
@@ -77,7 +77,7 @@ impl Members {
     #[doc(alias = "MemberList")]
     pub fn list(&self) -> Call<MemberList> {
         Call::new(&self.store, async move |context| {
-            context.submit::<()>(Request::Read).await?;
+            context.submit(read::Barrier).await?;
             local_list(&context).await
         })
     }
@@ -416,7 +416,7 @@ impl fmt::Debug for MemberWatcher {
 /// Creates a call that waits until this member has a list with a version above `seen`.
 pub(super) fn changed_list(store: &Store, seen: Index) -> Call<MemberList> {
     let changed = Call::new(store, async move |context| {
-        context.store.start(Request::MembersChanged(seen), Duration::MAX)?.await?;
+        context.store.start(wait::MembersChange { after: seen }, Duration::MAX)?.await?;
         local_list(&context).await
     });
     changed.waits_until("the members changed")
@@ -425,8 +425,8 @@ pub(super) fn changed_list(store: &Store, seen: Index) -> Call<MemberList> {
 /// Requests a membership change, and returns the id of the affected member.
 async fn change(context: &CallContext, change: MemberChange) -> Result<NodeId> {
     // This bypasses `encode_command`: the size limit and the quota apply only to the caller's data.
-    let payload = Command::ChangeMembers(Box::new(change)).encode();
-    changed_member(context.submit_write(Request::Write(payload)).await?)
+    let command = EncodedCommand::new(&Command::ChangeMembers(Box::new(change)));
+    changed_member(context.submit(command).await?)
 }
 
 /// Returns the id of the member that a change affected, or the reason why the change was refused.
@@ -438,7 +438,7 @@ pub(crate) fn changed_member(response: CommandResponse) -> Result<NodeId> {
 }
 
 async fn local_list(context: &CallContext) -> Result<MemberList> {
-    context.submit(Request::ListMembers).await
+    Ok(*context.submit(read::Members).await?)
 }
 
 fn check_argument(what: &str, value: &str, max_bytes: usize) -> Result<()> {

@@ -12,12 +12,12 @@ use super::read_query::{Read, ReadQuery, impl_freshness_options, read_in_steps};
 use super::response::{GetResponse, Header, RangeResponse};
 use super::txn::{Op, OpKind};
 use crate::api::Store;
-use crate::api::call::{FromResponse, MethodCall, Steps, impl_call, unexpected_response};
+use crate::api::call::{MethodCall, Steps, faulty_response, impl_call};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::Result;
 use crate::mvcc::{KeyRange, MvccReader, Order, Query, RangePage, SortBy};
-use crate::requests::{Freshness, Lookup, Response};
+use crate::requests::{Freshness, read};
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
 
 /// Reads one key. Created by [`Store::get`].
@@ -141,6 +141,7 @@ impl Get {
 }
 
 impl ReadQuery for GetQuery {
+    type Lookup = read::Keys;
     type Response = GetResponse;
 
     fn prepare(&mut self, store: &Store) -> Result<()> {
@@ -148,14 +149,14 @@ impl ReadQuery for GetQuery {
         store.scope().check_read_key(&self.key)
     }
 
-    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+    fn to_lookup(&self, freshness: Freshness) -> read::Keys {
         Query { at: self.at, ..Query::new(KeyRange::key(&self.key)) }.to_lookup(freshness)
     }
 
     fn convert(
         &mut self,
         store: &Store,
-        response: Response,
+        response: TxnCommandResponse,
         _: Option<Instant>,
     ) -> Result<Steps<GetResponse>> {
         let RangeResponse { header, mut kvs, .. } = convert_range(store, response)?;
@@ -359,16 +360,17 @@ pub(super) fn range_response(store: &Store, revision: Revision, page: RangePage)
 }
 
 /// Extracts the `RangeResponse` from the response that a range lookup has received.
-fn convert_range(store: &Store, response: Response) -> Result<RangeResponse> {
-    match TxnCommandResponse::from_response(response)?.responses.pop() {
+fn convert_range(store: &Store, mut response: TxnCommandResponse) -> Result<RangeResponse> {
+    match response.responses.pop() {
         Some(OpCommandResponse::Range { revision, page }) => {
             Ok(range_response(store, revision, page))
         }
-        _ => Err(unexpected_response()),
+        _ => Err(faulty_response("no range for the read of a range")),
     }
 }
 
 impl ReadQuery for Query {
+    type Lookup = read::Keys;
     type Response = RangeResponse;
 
     fn prepare(&mut self, store: &Store) -> Result<()> {
@@ -376,16 +378,16 @@ impl ReadQuery for Query {
         store.scope().check_read(&self.range)
     }
 
-    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+    fn to_lookup(&self, freshness: Freshness) -> read::Keys {
         let txn =
             TxnCommand { success: vec![OpCommand::Range(self.clone())], ..TxnCommand::default() };
-        Lookup::Keys { txn, freshness }
+        read::Keys { txn, freshness }
     }
 
     fn convert(
         &mut self,
         store: &Store,
-        response: Response,
+        response: TxnCommandResponse,
         _: Option<Instant>,
     ) -> Result<Steps<RangeResponse>> {
         convert_range(store, response).map(Steps::Done)
@@ -413,6 +415,7 @@ impl From<RangeRead> for Op {
 
 /// A transaction can run as a read only if it is [read-only](TxnCommand::is_read_only).
 impl ReadQuery for TxnCommand {
+    type Lookup = read::Keys;
     type Response = TxnCommandResponse;
 
     /// Checks the access, and changes nothing: the keys already have the prefix of the scope.
@@ -429,16 +432,16 @@ impl ReadQuery for TxnCommand {
         read_in_steps(store, reader, self, deadline, |_, response| response)
     }
 
-    fn to_lookup(&self, freshness: Freshness) -> Lookup {
-        Lookup::Keys { txn: self.clone(), freshness }
+    fn to_lookup(&self, freshness: Freshness) -> read::Keys {
+        read::Keys { txn: self.clone(), freshness }
     }
 
     fn convert(
         &mut self,
         _: &Store,
-        response: Response,
+        response: TxnCommandResponse,
         _: Option<Instant>,
     ) -> Result<Steps<TxnCommandResponse>> {
-        TxnCommandResponse::from_response(response).map(Steps::Done)
+        Ok(Steps::Done(response))
     }
 }

@@ -6,14 +6,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::call::{FromResponse, PendingResponse, Steps, StepsLeft};
+use super::call::{PendingResponse, Steps, StepsLeft};
 use crate::api::Store;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::{Error, Result};
 use crate::mvcc::watch::ValueLoader;
 use crate::mvcc::{KeyValue, KeyValues, MissingValues, NeedsValues};
-use crate::requests::{Backend, Request, Submission, SubmitMode, check_response_size};
+use crate::requests::{Backend, Submission, SubmitMode, TypedRequest, check_response_size, read};
 
 impl Store {
     /// Asks the node to load the `missing` values. The response has the same keys, in the same
@@ -24,10 +24,10 @@ impl Store {
         &self,
         missing: MissingValues,
         deadline: Option<Instant>,
-    ) -> Result<PendingResponse> {
+    ) -> Result<PendingResponse<Vec<KeyValue>>> {
         let timeout =
             deadline.map_or(self.backend_limits().request_timeout, |at| at.since(self.now()));
-        let request = Request::Values { missing, is_limited: true };
+        let request = read::Values { missing, is_limited: true };
         let (submission, receiver) = self.submission(request, timeout);
         self.backend().submit(submission, SubmitMode::Deferred)?;
         Ok(PendingResponse::new(receiver))
@@ -62,8 +62,7 @@ impl Store {
         deadline: Option<Instant>,
     ) -> Result<T> {
         if let Some(missing) = missing {
-            let response = self.request_values(missing, deadline)?.await?;
-            result.replace_stubs(Vec::from_response(response)?);
+            result.replace_stubs(self.request_values(missing, deadline)?.await?);
         }
         Ok(result)
     }
@@ -114,20 +113,20 @@ impl Store {
             let pending = Weak::upgrade(&backend).ok_or_else(Error::closed).and_then(|backend| {
                 // The limits on pending requests do not apply: a watcher has only one request at a
                 // time, and must not end because the node is busy.
-                let request = Request::Values { missing, is_limited: false };
+                let request = read::Values { missing, is_limited: false };
                 submit_deferred(&*backend, request, backend.limits().request_timeout)
             });
-            Box::pin(async move { Vec::<KeyValue>::from_response(pending?.await?) })
+            Box::pin(async move { pending?.await })
         })
     }
 }
 
 /// Submits a request without running the event loop, because the calling thread may hold locks.
-pub(super) fn submit_deferred(
+pub(super) fn submit_deferred<R: TypedRequest>(
     backend: &dyn Backend,
-    request: Request,
+    request: R,
     timeout: Duration,
-) -> Result<PendingResponse> {
+) -> Result<PendingResponse<R::Response>> {
     let (submission, receiver) = Submission::new(request, timeout);
     backend.submit(submission, SubmitMode::Deferred)?;
     Ok(PendingResponse::new(receiver))

@@ -9,7 +9,7 @@ use crate::api::Store;
 use crate::base::time::Instant;
 use crate::error::Result;
 use crate::mvcc::{LongRead, MissingValues, MvccReader, ReadInSteps, STEP_KEYS};
-use crate::requests::{Freshness, Lookup, Response};
+use crate::requests::{Freshness, TypedRequest};
 
 /// The `Method` implementation that all reads share. By default a read is linearizable.
 #[derive(Clone, Debug)]
@@ -22,6 +22,8 @@ pub(crate) struct Read<Q> {
 
 /// A query that runs on the state of a member.
 pub(crate) trait ReadQuery: Unpin {
+    /// The request that a client sends instead of running the query.
+    type Lookup: TypedRequest;
     type Response;
 
     /// Checks the query and adds the prefix of the scope to its keys. Called once, before `run`.
@@ -37,8 +39,7 @@ pub(crate) trait ReadQuery: Unpin {
         deadline: Option<Instant>,
     ) -> Result<Steps<Self::Response>>;
 
-    /// Returns the request that a client sends instead of running the query.
-    fn to_lookup(&self, freshness: Freshness) -> Lookup;
+    fn to_lookup(&self, freshness: Freshness) -> Self::Lookup;
 
     /// Converts the response that a client receives for its [`to_lookup`](Self::to_lookup) request.
     ///
@@ -46,7 +47,7 @@ pub(crate) trait ReadQuery: Unpin {
     fn convert(
         &mut self,
         store: &Store,
-        response: Response,
+        response: <Self::Lookup as TypedRequest>::Response,
         deadline: Option<Instant>,
     ) -> Result<Steps<Self::Response>>;
 }

@@ -22,7 +22,7 @@ use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::Request;
+use crate::requests::wait;
 
 /// The first pause after a failure, so that immediate errors cause no busy loop.
 pub(super) const MIN_PAUSE: Duration = Duration::from_millis(100);
@@ -78,14 +78,13 @@ pub(crate) fn is_fatal(kind: ErrorKind) -> bool {
 /// Waits for `span`. No limit of the backend applies, so this fails only if the backend ends.
 pub(crate) async fn pause(store: &Store, span: Duration) -> Result<()> {
     // Do not run the event loop on this thread, because a cache holds its lock during this call.
-    submit_deferred(&**store.backend(), Request::Pause, span)?.await?;
-    Ok(())
+    submit_deferred(&**store.backend(), wait::Pause, span)?.await
 }
 
 /// Waits until the backend has lost contact with its cluster, or has ended.
 pub(crate) async fn contact_lost(store: &Store) {
     // An error means that the backend has ended, and so has no contact either.
-    if let Ok(lost) = submit_deferred(&**store.backend(), Request::ContactLoss, Duration::MAX) {
+    if let Ok(lost) = submit_deferred(&**store.backend(), wait::ContactLoss, Duration::MAX) {
         let _ = lost.await;
     }
 }
@@ -94,7 +93,7 @@ pub(crate) async fn contact_lost(store: &Store) {
 pub(crate) fn has_lost_contact(store: &Store) -> BoxFuture<'_, bool> {
     // The box keeps the code out of the host's crate.
     Box::pin(async move {
-        let check = submit_deferred(&**store.backend(), Request::ContactCheck, Duration::MAX);
+        let check = submit_deferred(&**store.backend(), wait::ContactCheck, Duration::MAX);
         let Ok(check) = check else { return false };
         check.await.is_err_and(|error| error.kind() == ErrorKind::Unavailable)
     })

@@ -25,7 +25,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{
-    self, HoldKind, LeaseOpened, LeaseOpening, ManagedLease, Request, WaiterKey, closing_error,
+    self, HoldKind, LeaseOpened, LeaseOpening, ManagedLease, WaiterKey, closing_error, write,
 };
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
@@ -156,8 +156,6 @@ impl Method for OpenMethod {
     type BackendResponse = LeaseOpened;
     type Response = Session;
 
-    const IS_WRITE: bool = true;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let store = context.store;
         self.deadline = store.now().after(context.effective_timeout());
@@ -179,9 +177,9 @@ impl Method for OpenMethod {
                 Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone(), process }
             }
         };
-        let payload = encode_command(store, &command)?;
-        let opening = LeaseOpening { payload, adopted, scope, is_tied, renewal_advance };
-        context.submit(Request::OpenLease(Box::new(opening)))
+        let command = encode_command(store, &command)?;
+        let opening = LeaseOpening { command, adopted, scope, is_tied, renewal_advance };
+        context.submit(write::OpenLease { opening: Box::new(opening) })
     }
 
     fn finish(&mut self, store: &Store, opened: LeaseOpened) -> Result<Steps<Session>> {

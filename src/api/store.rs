@@ -16,7 +16,7 @@ use crate::api::{
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, Query};
-use crate::requests::{Backend, ConnectionState, Request};
+use crate::requests::{Backend, ConnectionState, control};
 
 /// A handle to the data of a cluster, created by [`Node::store`](crate::Node::store), or for a
 /// process that is not a member by [`connect`](crate::client::connect).
@@ -355,7 +355,7 @@ impl Store {
                 let text = "only the handle that connect has returned, or a clone, can disconnect";
                 return Err(Error::invalid(text));
             }
-            match context.submit(Request::EndSessions).await {
+            match context.submit(control::EndSessions).await {
                 Err(error) if error.kind() == ErrorKind::Closed => Ok(()),
                 result => result,
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::call::{FromResponse, MethodCall, PendingResponse, PlainMethod, block_on};
+use super::call::{MethodCall, PendingResponse, block_on};
 use super::{Scope, Store};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::lock_record::LockEvent;
@@ -20,7 +20,7 @@ use crate::base::time::Instant;
 use crate::error::{Error, Result};
 use crate::requests::{
     Backend, BackendInfo, HolderId, Limits, Request, Response, Submission, SubmitMode,
-    shutdown_error,
+    TypedRequest, shutdown_error,
 };
 
 /// The length of three numbers in hexadecimal, two hyphens, and the 0 that marks a client.
@@ -58,7 +58,7 @@ impl Store {
     /// Returns a submission with the share and the holder of this handle, and its receiver.
     pub(super) fn submission(
         &self,
-        request: Request,
+        request: impl Into<Request>,
         timeout: Duration,
     ) -> (Submission, Receiver<Result<Response>>) {
         let (mut submission, receiver) = Submission::new(request, timeout);
@@ -85,20 +85,24 @@ impl Store {
         &self.scope
     }
 
-    /// Submits a request that is not a write, batched with the requests of other tasks.
-    pub(crate) async fn submit<R: FromResponse>(
+    /// Submits a request, batched with the requests of other tasks.
+    pub(crate) async fn submit<R: TypedRequest>(
         &self,
-        request: Request,
+        request: R,
         timeout: Duration,
-    ) -> Result<R> {
-        let mut call = MethodCall::new(self, PlainMethod::<R, false>::new(request));
+    ) -> Result<R::Response> {
+        let mut call = MethodCall::plain(self, request);
         call.set_timeout(timeout);
         poll_fn(|context| call.poll(context)).await
     }
 
     /// Submits a request at once. If the request only waits for an event, dropping the returned
     /// future cancels it.
-    pub(crate) fn start(&self, request: Request, timeout: Duration) -> Result<PendingResponse> {
+    pub(crate) fn start<R: TypedRequest>(
+        &self,
+        request: R,
+        timeout: Duration,
+    ) -> Result<PendingResponse<R::Response>> {
         let (submission, receiver) = self.submission(request, timeout);
         self.backend.submit(submission, SubmitMode::Async)?;
         Ok(PendingResponse::new(receiver))
@@ -107,7 +111,7 @@ impl Store {
     /// Submits a request once, and calls `on_end` when it has any result.
     pub(crate) fn start_detached(
         &self,
-        request: Request,
+        request: impl Into<Request>,
         timeout: Duration,
         on_end: impl FnOnce() + Send + 'static,
     ) {

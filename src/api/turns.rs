@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::call::{CallContext, FromResponse, unexpected_response};
+use super::call::{CallContext, faulty_response};
 use super::cleanup::{KeyDeletion, TrackedTxn};
 use super::kv::encode_command;
 use super::retry::pause;
@@ -12,7 +12,7 @@ use super::{ReservedKey, SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::mvcc::{KeyRange, Query};
-use crate::requests::{Lookup, Request, WaiterKey};
+use crate::requests::{WaiterKey, read, wait};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand,
@@ -55,7 +55,7 @@ impl EntryWrite<'_> {
         let key = store.scope().full_key(self.key.clone())?;
         let lease = session_ref.lease();
         let seen = store.info().revision;
-        let payload = encode_command(store, &self.to_command(store, &key, session_ref)?);
+        let command = encode_command(store, &self.to_command(store, &key, session_ref)?);
         let waiter_key = session_ref.waiter_key(key.clone(), seen);
         // The caller may hang before it has seen the response.
         let _cleanup = store.scope().fence().map(|outer| {
@@ -66,7 +66,7 @@ impl EntryWrite<'_> {
 
         let handle = store.clone();
         let created = key.clone();
-        let tracked = TrackedTxn::new(store, payload, move |result| {
+        let tracked = TrackedTxn::new(store, command, move |result| {
             let deletion = |age| KeyDeletion::of_full_key(&handle, created, lease, age);
             match result {
                 Ok(done) if done.succeeded => {
@@ -170,13 +170,13 @@ fn readable_queue(store: &Store, full_key: &Bytes) -> Result<KeyRange> {
 
 /// Returns the current turn of an entry.
 pub(crate) async fn read_turn(context: &CallContext, query: TurnQuery) -> Result<Turn> {
-    context.submit(Request::lookup(Lookup::Turn(query))).await
+    context.submit(read::CurrentTurn { query }).await
 }
 
 /// Waits until an entry need not wait any longer. Never returns [`Turn::Waiting`].
 pub(crate) async fn wait_for_turn(store: &Store, query: TurnQuery) -> Result<Turn> {
-    let response = loop {
-        let request = Request::lookup(Lookup::AwaitTurn(query.clone()));
+    let turn = loop {
+        let request = wait::NextTurn { query: query.clone() };
         let result = match store.start(request, Duration::MAX) {
             Ok(response) => response.await,
             // A retry would not help: the client stays at its limit until another wait ends.
@@ -191,8 +191,10 @@ pub(crate) async fn wait_for_turn(store: &Store, query: TurnQuery) -> Result<Tur
             result => break result?,
         }
     };
-    match (Turn::from_response(response)?, query.role) {
-        (Turn::Waiting, _) | (Turn::Outranked, EntryRole::Waiter) => Err(unexpected_response()),
+    match (turn, query.role) {
+        (Turn::Waiting, _) | (Turn::Outranked, EntryRole::Waiter) => {
+            Err(faulty_response("a turn that does not end the wait"))
+        }
         (turn, _) => Ok(turn),
     }
 }

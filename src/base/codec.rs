@@ -253,6 +253,18 @@ pub fn decode_all<T: Encode>(mut reader: ByteReader, what: &'static str) -> Resu
 /// The order of the fields and the tags define the format. Fields after `skip` are not encoded. A
 /// variant with `if check` is decoded only if that function accepts the input after the tag.
 macro_rules! impl_encode {
+    (struct $name:ident) => {
+        impl $crate::base::codec::Encode for $name {
+            fn encode_to(&self, _: &mut impl $crate::base::codec::ByteWriter) {}
+
+            fn decode_from(
+                _: &mut $crate::base::codec::ByteReader,
+                _what: &'static str,
+            ) -> ::std::result::Result<Self, $crate::base::codec::Malformed> {
+                Ok(Self)
+            }
+        }
+    };
     (struct $name:ident { $($field:ident),+ $(; skip $($skipped:ident),+)? }) => {
         impl $crate::base::codec::Encode for $name {
             fn encode_to(&self, out: &mut impl $crate::base::codec::ByteWriter) {

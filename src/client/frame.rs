@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::Either;
 
 use crate::base::codec::{
     ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode, put_variant,
@@ -15,9 +16,11 @@ use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::error::Error;
 use crate::mvcc::{Event, EventFilter, KeyRange, Position};
-use crate::requests::{LeaseState, Limits, Response};
+use crate::requests::{
+    ChangeWait, HashResult, LeaseState, Limits, Lookup, ReadRequest, Request, Response, WaitRequest,
+};
 use crate::state_machine::LeaseKeys;
-use crate::state_machine::txn::MAX_DEPTH;
+use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
 
 /// A client's frame may be this many bytes larger than `max_request_bytes`.
 pub(super) const FRAME_OVERHEAD_BYTES: usize = 256;
@@ -222,7 +225,7 @@ impl Encode for Response {
             Self::Attributes(attributes) => put_variant!(out, 6, attributes),
             Self::Keys(response) => put_variant!(out, 7, response),
             Self::Chunk(page) => put_variant!(out, 8, page),
-            Self::Hash(hash) => put_variant!(out, 9, hash),
+            Self::Hash(HashResult::Done(hash)) => put_variant!(out, 9, hash),
             Self::MemberNames(names) => put_variant!(out, 10, names),
             Self::Clock(now) => put_variant!(out, 11, now),
             Self::ClientNames(names) => put_variant!(out, 12, names),
@@ -230,7 +233,7 @@ impl Encode for Response {
             Self::Handed(handed) => put_variant!(out, 14, handed),
             Self::Lease(_)
             | Self::Opened(_)
-            | Self::Pinned(_)
+            | Self::Hash(HashResult::Pinned(_))
             | Self::Members(_)
             | Self::Values(_) => {
                 unreachable!("no request of a client has this response")
@@ -251,7 +254,7 @@ impl Encode for Response {
             6 => Encode::decode_from(reader, what).map(Self::Attributes),
             7 => Encode::decode_from(reader, what).map(Self::Keys),
             8 => Encode::decode_from(reader, what).map(Self::Chunk),
-            9 => Encode::decode_from(reader, what).map(Self::Hash),
+            9 => Encode::decode_from(reader, what).map(HashResult::Done).map(Self::Hash),
             10 => Encode::decode_from(reader, what).map(Self::MemberNames),
             11 => Encode::decode_from(reader, what).map(Self::Clock),
             12 => Encode::decode_from(reader, what).map(Self::ClientNames),
@@ -260,6 +263,28 @@ impl Encode for Response {
             _ => Err(Malformed { what }),
         }
     }
+}
+
+/// Encodes a request for [`ClientFrame::Lookup`], if it is a [`Lookup`] or a [`ChangeWait`].
+pub fn encode_lookup(request: &Request) -> Option<Bytes> {
+    fn encode(request: &impl Encode) -> Bytes {
+        let mut encoded = bytes::BytesMut::with_capacity(128);
+        request.encode_to(&mut encoded);
+        encoded.freeze()
+    }
+
+    match request {
+        Request::Read(ReadRequest::Lookup(lookup)) => Some(encode(&**lookup)),
+        Request::Wait(WaitRequest::Change(wait)) => Some(encode(&**wait)),
+        _ => None,
+    }
+}
+
+/// Reverses [`encode_lookup`]. No lookup has the tag of a wait.
+pub fn decode_lookup(encoded: &Bytes) -> Result<Either<Lookup, ChangeWait>, Malformed> {
+    let reader = || ByteReader::with_limits(encoded.clone(), MAX_ITEMS, MAX_DEPTH + 1);
+    let lookup = decode_all(reader(), "lookup").map(Either::Left);
+    lookup.or_else(|_| decode_all(reader(), "lookup").map(Either::Right))
 }
 
 impl ClientFrame {

@@ -30,7 +30,7 @@ use crate::base::members::MAX_LISTED_MEMBERS;
 use crate::config::MIN_MESSAGE_BYTES;
 use crate::error::{Error, ErrorKind};
 use crate::mvcc::PositionList;
-use crate::state_machine::encoded_sequence;
+use crate::state_machine::header_origin;
 use crate::transport::Lane;
 
 /// The length of the header, in bytes.
@@ -476,7 +476,10 @@ impl EnvelopeBody {
     pub fn large_message_key(&self) -> u64 {
         match self {
             Self::Raft(message) => message.log_position(),
-            Self::Forward(writes) => writes.first().map_or(0, |write| encoded_sequence(write)),
+            Self::Forward(writes) => writes
+                .first()
+                .and_then(|write| header_origin(write))
+                .map_or(0, |origin| origin.sequence),
             Self::FetchRecords { request, .. } | Self::Records { request, .. } => *request,
             _ => 0,
         }

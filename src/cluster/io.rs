@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 pub use super::consensus::EntryBlocks;
 use super::consensus::Ticket;
@@ -25,7 +25,7 @@ use crate::mvcc::{
 pub use crate::requests::RequestId;
 pub use crate::requests::Response;
 use crate::requests::{LeaseOpening, ManagedLease};
-use crate::state_machine::{StateMachine, StateSnapshot};
+use crate::state_machine::{Effect, EncodedCommand, StateMachine, StateSnapshot};
 use crate::transport::{Lane, Peer};
 
 /// A snapshot file, as a sender offers it and a receiver verifies it.
@@ -77,7 +77,7 @@ impl Input {
 #[derive(Debug)]
 pub enum RequestInput {
     /// A request to write.
-    Write { request_id: RequestId, payload: BytesMut, deadline: Instant },
+    Write { request_id: RequestId, command: EncodedCommand, deadline: Instant },
     /// A request for a linearizable read.
     Read { request_id: RequestId, deadline: Instant },
     /// A serializable read, which waits until the node has joined its cluster.
@@ -91,7 +91,7 @@ pub enum RequestInput {
     /// A request to renew a lease.
     KeepAlive { request_id: RequestId, lease: LeaseId, deadline: Instant },
     /// A request to open a managed lease, which this node then renews automatically.
-    OpenLease { request_id: RequestId, opening: LeaseOpening, deadline: Instant },
+    OpenLease { request_id: RequestId, opening: Box<LeaseOpening>, deadline: Instant },
     /// A request to end all sessions and to open no new ones, because the node is closing.
     EndSessions { request_id: RequestId },
     /// Announces that the application is finishing its work.
@@ -180,6 +180,8 @@ pub enum Output {
     Persist(LogWrite),
     /// Return the response to a request.
     Respond { request_id: RequestId, response: Response },
+    /// Wake the callers that wait for these effects, once the state is published.
+    Applied(Vec<Effect>),
     /// Wake the waiters of a managed lease that has ended.
     LeaseLost(Arc<ManagedLease>),
     /// Write a snapshot in the background, then pass [`SnapshotInput::Taken`] or

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::shared::NodeShared;
-use crate::api::call::FromResponse;
 use crate::api::{Store, changed_member, finish_guards};
 use crate::base::ids::NodeId;
 use crate::base::members::MemberState;
@@ -13,7 +12,9 @@ use crate::base::sync::atomic::Ordering;
 use crate::base::time::{Instant, timeouts};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, Request, Submission, SubmitMode};
+use crate::requests::{
+    Backend, ControlRequest, ResponseValue, Submission, SubmitMode, control, write,
+};
 
 impl NodeShared {
     /// Implements [`Node::close`](super::Node::close).
@@ -64,7 +65,7 @@ impl NodeShared {
         if matches!(state, MemberState::Searching | MemberState::Healing) {
             return Ok(());
         }
-        let (submission, receiver) = Submission::new(Request::Leave, timeout);
+        let (submission, receiver) = Submission::new(write::Leave, timeout);
         // The request has its own deadline, but a blocking transport can delay even the timeout
         // response. So limit the wait here as well.
         let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
@@ -72,7 +73,7 @@ impl NodeShared {
             let response = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
             response.unwrap_or_else(|| Err(late().with_unknown_outcome()))
         });
-        match result.and_then(FromResponse::from_response).and_then(changed_member) {
+        match result.and_then(ResponseValue::from_response).and_then(changed_member) {
             // This error means success: a member learns that it was removed only from a reply that
             // also halts it.
             Err(error) if error.is_removed() => Ok(()),
@@ -115,7 +116,7 @@ impl NodeShared {
     ///
     /// Ignores a failure. If the leadership transfer fails, the other members elect a new leader
     /// anyway. If ending the sessions fails, their leases expire.
-    fn request(&self, request: Request, timeout: Duration) {
+    fn request(&self, request: ControlRequest, timeout: Duration) {
         let (submission, receiver) = Submission::new(request, timeout);
         if self.submit(submission, SubmitMode::Async).is_ok() {
             let _ = receiver.recv_timeout(timeout);
@@ -169,7 +170,7 @@ pub(crate) fn drain_steps(
     backend: &dyn Backend,
     successor: Option<NodeId>,
     timeout: Duration,
-) -> Vec<(Request, Instant)> {
+) -> Vec<(ControlRequest, Instant)> {
     let now = backend.now();
     // To close its files, the node completes one sync and makes another. A disk that is not overdue
     // needs less than an election timeout for both, and the rest is for the threads to end.
@@ -177,8 +178,15 @@ pub(crate) fn drain_steps(
     let for_files = needed.clamp(timeout / 10, timeout / 2);
     // Transfer the leadership before ending the sessions: a leader whose disk hangs cannot revoke
     // their leases, but the next leader can.
-    let transfer =
-        successor.map(|to| (Request::Transfer { to, is_explicit: false }, now.after(timeout / 4)));
-    let end_sessions = (Request::EndSessions, now.after(timeout.saturating_sub(for_files)));
+    let transfer = successor.map(|to| {
+        (
+            ControlRequest::Transfer(control::Transfer { to, is_explicit: false }),
+            now.after(timeout / 4),
+        )
+    });
+    let end_sessions = (
+        ControlRequest::EndSessions(control::EndSessions),
+        now.after(timeout.saturating_sub(for_files)),
+    );
     transfer.into_iter().chain([end_sessions]).collect()
 }

@@ -79,7 +79,7 @@ pub trait Backend: Scheduler {
         self.caller_state().stopping.is_set()
     }
 
-    /// Returns whether a handle may close the backend with [`Request::EndSessions`].
+    /// Returns whether a handle may [close](super::control::EndSessions) the backend.
     fn can_disconnect(&self) -> bool {
         false
     }
@@ -268,7 +268,11 @@ pub struct Submission {
 
 impl Submission {
     /// Returns a submission, and the receiver of its response.
-    pub fn new(request: Request, timeout: Duration) -> (Self, oneshot::Receiver<Result<Response>>) {
+    pub fn new(
+        request: impl Into<Request>,
+        timeout: Duration,
+    ) -> (Self, oneshot::Receiver<Result<Response>>) {
+        let request = request.into();
         let (sender, receiver) = oneshot::channel();
         let span = request.is_timed().then(tracing::Span::current).filter(|span| !span.is_none());
         let span = span.map(Box::new);

@@ -24,7 +24,7 @@ mod pacing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use self::pacing::Pacing;
 use super::{Response, ResponseSender};
@@ -33,8 +33,8 @@ use crate::base::ids::Revision;
 use crate::base::time::{Instant, timeouts};
 use crate::state_machine::txn::{CompareOperator, CompareTarget, OpCommand, TxnCommand};
 use crate::state_machine::{
-    Attempt, AttemptOutcome, COMMAND_HEADER_BYTES, Command, EndedAttempt, QueuedKeys, Restriction,
-    Turn, decode_proposal, decode_request,
+    Attempt, AttemptOutcome, Command, EncodedCommand, QueuedKeys, Restriction, TransactAttempt,
+    Turn, decode_proposal,
 };
 
 /// How many turns go to newer callers after a turn that was of no use to them.
@@ -87,16 +87,15 @@ impl KeyQueues {
     /// If it would pass a queue, one of its conditions becomes false. So the state machine knows
     /// nothing of turns, and a copy of the write that a client sends through another member gets
     /// the same response.
-    pub fn on_write(&mut self, now: Instant, request: u64, payload: &mut BytesMut) {
-        if !Command::encoded_is_txn(payload) {
+    pub fn on_write(&mut self, now: Instant, request: u64, command: &mut EncodedCommand) {
+        if !command.is_attempt {
             return;
         }
         self.pacing.on_proposal(now, request);
         if self.is_idle() {
             return;
         }
-        let body = Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
-        let Ok((Command::Txn(mut txn), mut restriction)) = decode_request(body) else { return };
+        let Ok((Command::Txn(mut txn), mut restriction)) = command.decode() else { return };
         let Some(call) = QueuedCall::new(&txn, &restriction) else { return };
         if self.tickets.contains_key(&call.name) || !self.admits(&call) {
             return;
@@ -114,7 +113,7 @@ impl KeyQueues {
         } else if has_turns {
             return;
         }
-        *payload = Command::Txn(txn).encode_with(&restriction);
+        *command = EncodedCommand::restricted(&Command::Txn(txn), &restriction);
     }
 
     pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
@@ -133,17 +132,13 @@ impl KeyQueues {
         self.unchecked.insert(*ticket);
     }
 
-    /// Returns the waits that have ended. `ended` is the result of `take_ended_attempts`.
-    pub fn end_iteration(
-        &mut self,
-        now: Instant,
-        ended: Option<Vec<EndedAttempt>>,
-    ) -> Vec<(ResponseSender, Turn)> {
-        match ended {
-            Some(ended) => ended.into_iter().for_each(|attempt| self.on_attempt(now, attempt)),
-            // The snapshot may contain the entries that pass the turns on.
-            None => self.end_queues(now, Instant::from_nanos(u64::MAX)),
-        }
+    /// Ends all queues, because the snapshot may contain the entries that pass the turns on.
+    pub fn on_state_replaced(&mut self, now: Instant) {
+        self.end_queues(now, Instant::from_nanos(u64::MAX));
+    }
+
+    /// Returns the waits that have ended.
+    pub fn end_iteration(&mut self, now: Instant) -> Vec<(ResponseSender, Turn)> {
         self.end_queues(now, now);
         while let Some(ticket) = self.unchecked.pop_first() {
             let Some(call) = self.calls.get(&ticket) else { continue };
@@ -169,8 +164,8 @@ impl KeyQueues {
         self.calls.is_empty() && self.pacing.is_empty()
     }
 
-    fn on_attempt(&mut self, now: Instant, ended: EndedAttempt) {
-        let EndedAttempt { data, outcome, format } = ended;
+    pub fn on_attempt(&mut self, now: Instant, ended: TransactAttempt) {
+        let TransactAttempt { data, outcome, format } = ended;
         if self.is_idle() && outcome != AttemptOutcome::Lost {
             return;
         }

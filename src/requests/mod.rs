@@ -12,7 +12,7 @@
 //!
 //! | file | contains |
 //! |---|---|
-//! | `request.rs` | the requests and the responses, as plain data |
+//! | `request.rs` | the writes, reads, waits and controls, each with the type of its response |
 //! | `backend.rs` | the traits through which a handle submits a request |
 //! | `caller_state.rs` | what all handles of a backend share |
 //! | `leaderships.rs` | the elections that a backend leads |
@@ -78,9 +78,14 @@ pub use self::leases::managed::{
 pub use self::leases::pending_deletions::must_repeat_cleanup;
 pub use self::leases::shared::{SessionKey, SharedLease};
 pub use self::leases::{LeaseAgent, LeaseWrite};
+pub use self::request::control::{ControlRequest, InitialData};
+pub use self::request::read::{
+    ChunkPage, ChunkQuery, Freshness, HashResult, KeyHash, Lookup, MAX_NAMED_LEASES, ReadRequest,
+};
+pub use self::request::wait::{ChangeWait, WaitRequest};
+pub use self::request::write::WriteRequest;
 pub use self::request::{
-    ChunkPage, ChunkQuery, Freshness, InitialData, KeyHash, Lookup, MAX_NAMED_LEASES, Request,
-    Response,
+    Request, Response, ResponseValue, TypedRequest, control, read, wait, write,
 };
 pub use self::slow_calls::{SlowCallLog, StageClock, StageMark, StageTimes, WaitStage};
 pub use self::timers::{Deadlines, Timers};

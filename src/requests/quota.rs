@@ -33,7 +33,7 @@ use crate::state_machine::queue::{
     ClaimCommand, JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES, slots_key,
 };
 use crate::state_machine::reserved::protected_prefix;
-use crate::state_machine::{Command, is_holder_key, txn};
+use crate::state_machine::{Command, is_holder_key, keyless_command, txn};
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
@@ -101,7 +101,8 @@ fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
         Command::Job(job) => job_bytes(job),
         Command::ExtendedPut(extended) => put_bytes(reader, &extended.put) + lease_bytes(extended),
         Command::Claim(claim) => offer_bytes(reader, claim),
-        _ => 0,
+        Command::Delete(_) | Command::Revoke { .. } | Command::Renew { .. } => 0,
+        keyless_command!() => 0,
     }
 }
 

@@ -186,7 +186,7 @@ impl SlowCall {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::{Request, Submission};
+    use crate::requests::{Submission, read};
 
     fn at(ms: u64) -> Instant {
         Instant::from_nanos(ms * 1_000_000)
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_warning_counts_the_calls_since_the_previous_one() {
-        let mut sender = Submission::new(Request::Read, Duration::MAX).0.response;
+        let mut sender = Submission::new(read::Barrier, Duration::MAX).0.response;
         let mut log = SlowCallLog::default();
         let warnings = [1, 2, 9_000, 10_001].map(|ms| log.record(at(ms), &mut sender));
         assert_eq!(

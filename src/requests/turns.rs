@@ -17,7 +17,7 @@ use crate::state_machine::{
 /// The key of a waiter's entry, and a number that tells the waiters of one entry apart.
 type WaiterId = (Bytes, u64);
 
-/// The pending [`Lookup::AwaitTurn`](super::Lookup::AwaitTurn) requests of a node.
+/// The pending [`NextTurn`](super::wait::NextTurn) requests of a node.
 ///
 /// The link of each client limits its waits. A common limit would let one client make the locks of
 /// all others fail.
@@ -30,6 +30,8 @@ pub struct TurnWaiters {
     leaders: BTreeSet<(Bytes, WaiterId)>,
     /// The waiters that the next call of `resolve` examines.
     unchecked: BTreeSet<WaiterId>,
+    /// The highest priority that has entered each election since the last call of `resolve`.
+    entered: BTreeMap<Bytes, u32>,
     last_number: u64,
     sweep_threshold: SweepThreshold,
 }
@@ -53,38 +55,28 @@ impl TurnWaiters {
         self.waiters.insert(id, (query, response));
     }
 
-    /// Notes the result of [`StateMachine::take_changed_entries`].
-    pub fn on_changes(&mut self, changes: Option<Vec<EntryChange>>) {
-        let Some(changes) = changes else {
-            self.unchecked.extend(self.waiters.keys().cloned());
-            return;
-        };
+    pub fn on_change(&mut self, change: EntryChange) {
         if self.waiters.is_empty() {
             return;
         }
-        // The highest priority that has entered each election.
-        let mut entered = BTreeMap::<Bytes, u32>::new();
-        for change in changes {
-            if let EntryChange::Entered(key) | EntryChange::Left(key) = &change {
-                self.check_leader_of(key);
+        if let EntryChange::Entered(key) | EntryChange::Left(key) = &change {
+            self.check_leader_of(key);
+        }
+        match change {
+            EntryChange::Admitted(key) | EntryChange::Left(key) => {
+                let own = self.waiters.range((key.clone(), 0)..=(key, u64::MAX));
+                self.unchecked.extend(own.map(|(id, _)| id.clone()));
             }
-            match change {
-                EntryChange::Admitted(key) | EntryChange::Left(key) => {
-                    let own = self.waiters.range((key.clone(), 0)..=(key, u64::MAX));
-                    self.unchecked.extend(own.map(|(id, _)| id.clone()));
-                }
-                EntryChange::Entered(key) => {
-                    let Some(priority) = entry_priority(&key) else { continue };
-                    let highest = entered.entry(queue_directory(&key)).or_default();
-                    *highest = priority.max(*highest);
-                }
+            EntryChange::Entered(key) => {
+                let Some(priority) = entry_priority(&key) else { return };
+                let highest = self.entered.entry(queue_directory(&key)).or_default();
+                *highest = priority.max(*highest);
             }
         }
-        for (directory, priority) in entered {
-            let first_with = |priority| (directory.clone(), priority, WaiterId::default());
-            let outranked = self.candidates.range(first_with(0)..first_with(priority));
-            self.unchecked.extend(outranked.map(|(.., id)| id.clone()));
-        }
+    }
+
+    pub fn on_state_replaced(&mut self) {
+        self.unchecked.extend(self.waiters.keys().cloned());
     }
 
     /// Examines the leader of the election of `key` again, because its successor may be new.
@@ -104,6 +96,11 @@ impl TurnWaiters {
         machine: &StateMachine,
         mut respond: impl FnMut(ResponseSender, Response),
     ) {
+        while let Some((directory, priority)) = self.entered.pop_first() {
+            let first_with = |priority| (directory.clone(), priority, WaiterId::default());
+            let outranked = self.candidates.range(first_with(0)..first_with(priority));
+            self.unchecked.extend(outranked.map(|(.., id)| id.clone()));
+        }
         self.unchecked.retain(|id| {
             let Some((query, _)) = self.waiters.get(id) else { return false };
             let turn = machine.turn(query);

@@ -44,8 +44,8 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::requests::Response;
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, Command, CommandResponse, MAX_WINDOW, decode_proposal, downgrade,
-    encoded_format, encoded_sequence, set_header,
+    CommandProperties, CommandPurpose, CommandResponse, EncodedCommand, MAX_WINDOW, Origin,
+    decode_proposal, downgrade, header_format, header_origin, set_header,
 };
 
 /// A large write waits longer before it is resent: one retry interval per 4 KiB, up to 15
@@ -91,6 +91,7 @@ impl WriteOwner {
 pub struct PendingWrite {
     pub owner: WriteOwner,
     pub payload: Bytes,
+    pub properties: CommandProperties,
     pub deadline: Instant,
     /// The last attempt. `None` if the write must be sent (again).
     sent: Option<Attempt>,
@@ -124,7 +125,7 @@ impl PendingWrite {
     }
 
     pub fn is_renewal(&self) -> bool {
-        Command::encoded_is_renewal(&self.payload)
+        self.properties.purpose == CommandPurpose::Renewal
     }
 
     /// Returns the last attempt, if the network can have lost it.
@@ -221,7 +222,7 @@ impl PendingWrites {
         &mut self,
         cx: &mut impl AgentContext,
         owner: WriteOwner,
-        mut payload: BytesMut,
+        command: EncodedCommand,
         deadline: Instant,
     ) -> Result<(), Error> {
         if self.window.len() >= MAX_WINDOW {
@@ -230,10 +231,12 @@ impl PendingWrites {
         }
         let deadline = deadline.min(cx.now().after(MAX_WAIT));
         cx.add_deadline(deadline);
+        let EncodedCommand { mut payload, properties, .. } = command;
         stamp(&mut payload, cx, self.next_sequence(), self.base);
         self.window.push_back(Some(PendingWrite {
             owner,
             payload: payload.freeze(),
+            properties,
             deadline,
             sent: None,
             attempts: 0,
@@ -250,10 +253,10 @@ impl PendingWrites {
         &mut self,
         cx: &mut impl AgentContext,
         owner: WriteOwner,
-        payload: BytesMut,
+        command: EncodedCommand,
     ) -> bool {
         let deadline = cx.now().after(cx.agent_settings().write_timeout);
-        self.push(cx, owner, payload, deadline).is_ok()
+        self.push(cx, owner, command, deadline).is_ok()
     }
 
     /// Makes [`next_batch`](Self::next_batch) start again at the oldest pending write.
@@ -276,15 +279,15 @@ impl PendingWrites {
     ) -> Vec<Bytes> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let Some(route) = cx.route() else { return batch };
         self.last_batch.clear();
+        let Some(route) = cx.route() else { return batch };
         while let Some(slot) = self.window.get_mut(self.next_unsent) {
             if let Some(pending) = slot
                 && !pending.is_sent_on(route)
                 && may_send(self.next_unsent, pending)
             {
                 // Only a backend with a route knows the format of its cluster.
-                if encoded_format(&pending.payload) > Some(cx.format()) {
+                if header_format(&pending.payload) > Some(cx.format()) {
                     pending.payload = downgrade(&pending.payload, cx.format());
                 }
                 bytes += pending.payload.len();
@@ -307,6 +310,11 @@ impl PendingWrites {
             self.next_unsent += 1;
         }
         batch
+    }
+
+    /// Returns the writes of the last batch.
+    pub fn last_batch(&self) -> impl Iterator<Item = &PendingWrite> {
+        self.last_batch.iter().filter_map(|position| self.window[*position].as_ref())
     }
 
     /// Fails each caller's write that `fits` rejects, unless the write was already sent on `route`.
@@ -384,10 +392,10 @@ impl PendingWrites {
     }
 
     /// Records that an entry with a write of this member has reached its log.
-    pub fn on_logged(&mut self, now: Instant, entry: &Bytes) {
-        // An entry of an earlier boot can have the same sequence, so compare the whole header.
-        if let Some(Some(pending)) = self.slot(encoded_sequence(entry))
-            && entry.starts_with(&pending.payload[..COMMAND_HEADER_BYTES])
+    pub fn on_logged(&mut self, now: Instant, origin: &Origin) {
+        // An entry of an earlier boot can have the same sequence, so compare the whole origin.
+        if let Some(Some(pending)) = self.slot(origin.sequence)
+            && header_origin(&pending.payload).as_ref() == Some(origin)
             && let Some(attempt) = &mut pending.sent
         {
             attempt.is_logged = true;
@@ -405,7 +413,7 @@ impl PendingWrites {
         let mut has_postponed = false;
         self.resend(|pending| {
             let must_wait =
-                is_changing_members && Command::encoded_changes_members(&pending.payload);
+                is_changing_members && pending.properties.purpose == CommandPurpose::MemberChange;
             if must_wait {
                 has_postponed |= pending.is_postponed;
                 return false;
@@ -580,7 +588,7 @@ impl PendingWrites {
 
 /// Writes the header. Its format is newer than that of the backend if the command needs that.
 fn stamp(payload: &mut BytesMut, cx: &impl AgentContext, sequence: u64, watermark: u64) {
-    let format = cx.format().max(encoded_format(payload).unwrap_or_default());
+    let format = cx.format().max(header_format(payload).unwrap_or_default());
     set_header(payload, format, &cx.origin(sequence, watermark));
 }
 

@@ -11,6 +11,7 @@ use super::{CommandResponse, StateMachine};
 use crate::base::codec::impl_encode;
 use crate::base::format::Format;
 use crate::base::ids::Revision;
+use crate::state_machine::Effect;
 
 /// Names the call that has made a transaction, and describes the turn that it needs if it loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,8 +44,8 @@ impl_encode!(struct Attempt { call, duration, keys });
 impl_encode!(enum QueuedKeys { 1: None, 2: Written, 3: All });
 
 /// An attempt that was applied.
-#[derive(Debug)]
-pub struct EndedAttempt {
+#[derive(Clone, Debug)]
+pub struct TransactAttempt {
     /// The data of its log entry.
     pub data: Bytes,
     pub outcome: AttemptOutcome,
@@ -61,21 +62,13 @@ pub enum AttemptOutcome {
 }
 
 impl StateMachine {
-    /// Returns the attempts that were applied since the last call.
-    ///
-    /// Returns `None` at the first call and after a snapshot was installed: attempts are missing.
-    pub fn take_ended_attempts(&mut self) -> Option<Vec<EndedAttempt>> {
-        self.ended_attempts.replace(Vec::new())
-    }
-
     pub(super) fn report_attempt(&mut self, data: &Bytes, response: &CommandResponse) {
         let outcome = match response {
             CommandResponse::Txn(txn) if txn.succeeded => AttemptOutcome::Committed(txn.revision),
             CommandResponse::Txn(_) => AttemptOutcome::Lost,
             _ => AttemptOutcome::Other,
         };
-        if let Some(ended) = &mut self.ended_attempts {
-            ended.push(EndedAttempt { data: data.clone(), outcome, format: self.state.format });
-        }
+        let attempt = TransactAttempt { data: data.clone(), outcome, format: self.state.format };
+        self.effects.push(|| Effect::Transact(attempt));
     }
 }

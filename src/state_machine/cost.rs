@@ -3,8 +3,11 @@
 //! A short command can copy large values or examine many keys. The estimate uses one member's local
 //! state, so it may only influence the time at which a write is proposed, never the write's result.
 
+use bytes::Bytes;
+
 use super::txn::{CompareCondition, CompareTarget, OpCommand, PutCommand, TxnCommand};
-use super::{Command, KEYS_PER_CHANGE, MAX_CHANGES, StateMachine, decode_unstamped};
+use super::{Command, KEYS_PER_CHANGE, MAX_CHANGES, StateMachine, keyless_command};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, Mvcc};
 
 /// The costs of examining one key, and of changing it.
@@ -31,103 +34,168 @@ const NEW_JOB_COST: usize = 256;
 /// The cost of each ack and each claim in a batch: about the size of a separate write for it.
 const BATCHED_JOB_COST: usize = 128;
 
-/// The result of [`estimate_write`].
-pub struct WriteEstimate {
-    pub cost: usize,
-    /// Whether the cost is the same in every state.
-    pub is_fixed: bool,
-    /// The command, if the estimate had to decode it.
-    pub command: Option<Command>,
+/// The work of a command beyond copying its bytes. It contains no value of the command.
+#[derive(Clone, Debug, Default)]
+pub struct Workload {
+    fixed_cost: usize,
+    variable: Vec<Work>,
 }
 
-/// Returns the cost of a payload from [`Command::encode`], if `machine` applied it now.
-pub fn estimate_write(payload: &[u8], machine: &StateMachine) -> WriteEstimate {
-    let fixed = |cost| WriteEstimate { cost, is_fixed: true, command: None };
-    if Command::encoded_enqueue_target(payload).is_some() {
-        return fixed(payload.len() + NEW_JOB_COST);
-    }
-    if !Command::encoded_may_need_values(payload)
-        && !Command::encoded_may_scan(payload)
-        && Command::encoded_claim_source(payload).is_none()
-    {
-        return fixed(payload.len());
-    }
-    let mvcc = machine.mvcc();
-    let command = decode_unstamped(payload);
-    let work = match &command {
-        Some(Command::Put(put)) => put_cost(put, mvcc),
-        Some(Command::Delete(delete)) => range_cost(&delete.range, CHANGE_COST, mvcc),
-        Some(Command::Txn(txn)) => txn_cost(txn, mvcc),
-        Some(Command::Claim(claim)) => {
-            let claimed = claim.max_jobs.min(machine.jobs().claimable_count(&claim.queue));
-            let after = claim.offer.as_ref().and_then(|offer| offer.returns_after);
-            let returned =
-                after.map_or(0, |after| machine.jobs().handed_claims(claim.lease, after).count());
-            (claim.acks.len() + returned + claimed) * BATCHED_JOB_COST
+/// Work whose cost depends on the state.
+#[derive(Clone, Debug)]
+enum Work {
+    /// Visits each key of a range.
+    Scan {
+        range: KeyRange,
+        key_cost: usize,
+    },
+    /// Compares the values in a range.
+    Compare(KeyRange),
+    /// Copies the value of a key.
+    Keep(Bytes),
+    /// Deletes the keys of a lease.
+    Revoke(LeaseId),
+    Claim {
+        queue: Bytes,
+        lease: LeaseId,
+        max_jobs: usize,
+        returns_after: Option<Revision>,
+    },
+    /// The branches of a transaction, of which the more expensive one counts.
+    Branches(Box<[Workload; 2]>),
+}
+
+impl Workload {
+    pub(super) fn of(command: &Command) -> Self {
+        let mut workload = Self::default();
+        match command {
+            Command::Put(put) => workload.add_put(put),
+            Command::ExtendedPut(extended) => workload.add_put(&extended.put),
+            Command::Delete(delete) => workload.add_scan(&delete.range, CHANGE_COST),
+            Command::Txn(txn) => workload.add_txn(txn),
+            Command::Job(job) => workload.fixed_cost = job.new_job().map_or(0, |_| NEW_JOB_COST),
+            Command::Claim(claim) => {
+                workload.fixed_cost = claim.acks.len() * BATCHED_JOB_COST;
+                workload.variable = vec![Work::Claim {
+                    queue: claim.queue.clone(),
+                    lease: claim.lease,
+                    max_jobs: claim.max_jobs,
+                    returns_after: claim.offer.as_ref().and_then(|offer| offer.returns_after),
+                }];
+            }
+            Command::Revoke { lease, .. } => workload.variable = vec![Work::Revoke(*lease)],
+            Command::Renew { .. } => {}
+            keyless_command!() => {}
         }
-        Some(Command::Revoke { lease, .. }) => {
-            let keys = machine.leases().get(*lease).map_or(0, |lease| lease.keys().len());
-            keys.saturating_mul(CHANGE_COST)
+        workload
+    }
+
+    /// Returns the cost in bytes, if `machine` applied the command now.
+    pub fn cost(&self, machine: &StateMachine) -> usize {
+        let costs = self.variable.iter().map(|work| work.cost(machine));
+        costs.fold(self.fixed_cost, usize::saturating_add)
+    }
+
+    /// Returns the keys whose values the command can need, whichever branches it takes.
+    pub fn needed_values(&self) -> Vec<KeyRange> {
+        let mut ranges = Vec::new();
+        for work in &self.variable {
+            match work {
+                Work::Compare(range) => ranges.push(range.clone()),
+                Work::Keep(key) => ranges.push(KeyRange::key(key)),
+                Work::Branches(both) => ranges.extend(both.iter().flat_map(Self::needed_values)),
+                Work::Scan { .. } | Work::Revoke(_) | Work::Claim { .. } => {}
+            }
         }
-        _ => 0,
-    };
-    let is_fixed = matches!(&command, Some(Command::Txn(txn)) if has_fixed_cost(txn));
-    WriteEstimate { cost: work.saturating_add(payload.len()), is_fixed, command }
+        ranges
+    }
+
+    /// Returns the directory of the queue, if the command is a claim.
+    pub fn claimed_queue(&self) -> Option<&Bytes> {
+        let [Work::Claim { queue, .. }] = &self.variable[..] else { return None };
+        Some(queue)
+    }
+
+    fn add_put(&mut self, put: &PutCommand) {
+        if put.ignore_value {
+            self.variable.push(Work::Keep(put.key.clone()));
+        }
+    }
+
+    fn add_scan(&mut self, range: &KeyRange, key_cost: usize) {
+        match range.single() {
+            Some(_) => self.fixed_cost += key_cost,
+            None => self.variable.push(Work::Scan { range: range.clone(), key_cost }),
+        }
+    }
+
+    fn add_txn(&mut self, txn: &TxnCommand) {
+        for CompareCondition { range, target, .. } in &txn.compares {
+            match target {
+                // Only the first attribute of the range is compared.
+                CompareTarget::Attribute(_) => self.fixed_cost += KEY_COST,
+                CompareTarget::Value(_) => self.variable.push(Work::Compare(range.clone())),
+                CompareTarget::Version(_)
+                | CompareTarget::CreateRevision(_)
+                | CompareTarget::ModRevision(_)
+                | CompareTarget::Lease(_) => self.add_scan(range, KEY_COST),
+            }
+        }
+        let success = Self::of_branch(&txn.success);
+        let failure = Self::of_branch(&txn.failure);
+        if success.variable.is_empty() && failure.variable.is_empty() {
+            self.fixed_cost += success.fixed_cost.max(failure.fixed_cost);
+        } else {
+            self.variable.push(Work::Branches(Box::new([success, failure])));
+        }
+    }
+
+    fn of_branch(ops: &[OpCommand]) -> Self {
+        let mut workload = Self::default();
+        for op in ops {
+            match op {
+                OpCommand::Put(put) => {
+                    workload.fixed_cost += CHANGE_COST;
+                    workload.add_put(put);
+                }
+                OpCommand::Job(_) => workload.fixed_cost += 3 * CHANGE_COST,
+                OpCommand::Delete(delete) => workload.add_scan(&delete.range, CHANGE_COST),
+                OpCommand::Txn(nested) => workload.add_txn(nested),
+                // A large read runs later on the caller's thread, not while the entry is applied.
+                OpCommand::Range(_) => {}
+            }
+        }
+        workload
+    }
 }
 
-/// Returns whether [`txn_cost`] depends on no stored value and no number of keys.
-fn has_fixed_cost(txn: &TxnCommand) -> bool {
-    let is_fixed_compare = |compare: &CompareCondition| {
-        compare.range.single().is_some() && !matches!(compare.target, CompareTarget::Value(_))
-    };
-    let is_fixed_op = |op: &OpCommand| match op {
-        OpCommand::Put(put) => !put.ignore_value,
-        OpCommand::Delete(delete) => delete.range.single().is_some(),
-        OpCommand::Txn(nested) => has_fixed_cost(nested),
-        OpCommand::Job(_) | OpCommand::Range(_) => true,
-    };
-    txn.compares.iter().all(is_fixed_compare)
-        && txn.success.iter().chain(&txn.failure).all(is_fixed_op)
-}
-
-/// Returns the cost of the conditions, and of the more expensive branch.
-///
-/// Reads do not count, because large reads run later on the caller's thread, not while the entry is
-/// applied.
-fn txn_cost(txn: &TxnCommand, mvcc: &Mvcc) -> usize {
-    let op_cost = |op: &OpCommand| match op {
-        OpCommand::Put(put) => CHANGE_COST + put_cost(put, mvcc),
-        OpCommand::Job(_) => 3 * CHANGE_COST,
-        OpCommand::Delete(delete) => range_cost(&delete.range, CHANGE_COST, mvcc),
-        OpCommand::Txn(nested) => txn_cost(nested, mvcc),
-        OpCommand::Range(_) => 0,
-    };
-    let branch_cost = |ops: &[OpCommand]| ops.iter().map(op_cost).fold(0, usize::saturating_add);
-    let branch = branch_cost(&txn.success).max(branch_cost(&txn.failure));
-    txn.compares
-        .iter()
-        .map(|compare| compare_cost(compare, mvcc))
-        .fold(branch, usize::saturating_add)
-}
-
-fn put_cost(put: &PutCommand, mvcc: &Mvcc) -> usize {
-    if put.ignore_value { value_len(&put.key, mvcc).max(UNKNOWN_COST) } else { 0 }
-}
-
-fn compare_cost(compare: &CompareCondition, mvcc: &Mvcc) -> usize {
-    match (&compare.target, compare.range.single()) {
-        // Only the first attribute of the range is compared.
-        (CompareTarget::Attribute(_), _) => KEY_COST,
-        (CompareTarget::Value(_), Some(key)) => value_len(key, mvcc) / COMPARED_BYTES_PER_COST,
-        (CompareTarget::Value(_), None) => range_cost(&compare.range, UNKNOWN_COST, mvcc),
-        _ => range_cost(&compare.range, KEY_COST, mvcc),
+impl Work {
+    fn cost(&self, machine: &StateMachine) -> usize {
+        let mvcc = machine.mvcc();
+        match self {
+            Self::Scan { range, key_cost } => range_cost(range, *key_cost, mvcc),
+            Self::Compare(range) => match range.single() {
+                Some(key) => value_len(key, mvcc) / COMPARED_BYTES_PER_COST,
+                None => range_cost(range, UNKNOWN_COST, mvcc),
+            },
+            Self::Keep(key) => value_len(key, mvcc).max(UNKNOWN_COST),
+            Self::Revoke(lease) => {
+                let keys = machine.leases().get(*lease).map_or(0, |lease| lease.keys().len());
+                keys.saturating_mul(CHANGE_COST)
+            }
+            Self::Claim { queue, lease, max_jobs, returns_after } => {
+                let jobs = machine.jobs();
+                let claimed = jobs.claimable_count(queue).min(*max_jobs);
+                let returned =
+                    returns_after.map_or(0, |after| jobs.handed_claims(*lease, after).count());
+                (returned + claimed) * BATCHED_JOB_COST
+            }
+            Self::Branches(both) => both[0].cost(machine).max(both[1].cost(machine)),
+        }
     }
 }
 
 fn range_cost(range: &KeyRange, key_cost: usize, mvcc: &Mvcc) -> usize {
-    if range.single().is_some() {
-        return key_cost;
-    }
     mvcc.count_newest(range).saturating_mul(key_cost).max(UNKNOWN_COST)
 }
 

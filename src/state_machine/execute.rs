@@ -1,6 +1,7 @@
 //! Executes a log entry's command at most once, and only if the command's restriction holds.
 
 use super::client_origins::ClientWrite;
+use super::command::{ClockUse, CommandProperties};
 use super::dedup::Execution;
 use super::lease::LeaseTable;
 use super::queue::{JobContext, JobStep, JobValidator};
@@ -15,10 +16,11 @@ use crate::base::entry::Entry;
 use crate::base::ids::{Index, LeaseId, Revision};
 use crate::error::{ErrorKind, Result};
 
-/// A log entry that contains a command, with the origin and the restriction decoded from it.
+/// A log entry that contains a command, with all that was decoded from it but the command.
 pub(super) struct ProposalEntry<'a> {
     pub(super) entry: &'a Entry,
     pub(super) origin: Origin,
+    pub(super) properties: CommandProperties,
     pub(super) restriction: Restriction,
 }
 
@@ -33,7 +35,7 @@ impl ProposalEntry<'_> {
         scope: &[u8],
         process: Option<u64>,
     ) -> CommandResponse {
-        let Self { entry, origin, restriction } = self;
+        let Self { entry, origin, restriction, .. } = self;
         let owner = restriction.client_name();
         let lease = match leases.grant(id, entry.index, ttl, scope, owner, entry.term) {
             Ok(lease) => lease,
@@ -87,22 +89,22 @@ impl StateMachine {
         // Before the first tick of a term, the lease clock is behind the real time. A delay that
         // began now would therefore end early.
         let is_early = || !self.state.leases.clock().is_current(proposal.entry.term);
-        if (self.unfinished.is_some() && command.changes_store())
-            || (command.needs_current_clock() && is_early())
+        let properties = proposal.properties;
+        let sets_deadline = properties.clock == ClockUse::SetsDeadline;
+        if (self.unfinished.is_some() && properties.changes_store) || (sets_deadline && is_early())
         {
             return respond(CommandResponse::Postponed);
         }
 
         let previous_revision = self.mvcc.revision();
-        // A time limit begins with a hand-over, so the clock must be current.
-        let may_hand_over = command.needs_current_clock();
         let (client, response) = self.execute_for_client(proposal, command)?;
         debug_assert!(
             self.mvcc.revision().get() <= previous_revision.get() + 1
                 || matches!(response, CommandResponse::Claimed(_)),
             "a proposal other than a claim creates at most one revision"
         );
-        if may_hand_over {
+        // A time limit begins with a hand-over, so the clock must be current.
+        if sets_deadline {
             self.hand_over_jobs(written);
         }
         if proposal.restriction.attempt.is_some()
@@ -116,7 +118,7 @@ impl StateMachine {
             self.small_writes += 1;
         }
         self.state.windows.record(origin, &response);
-        Ok(AppliedEntry { origin: Some(*origin), client, response })
+        Ok(AppliedEntry { client, ..AppliedEntry::new(Some(*origin), response) })
     }
 
     /// Executes the command. A client's command must first pass the client's dedup window.
@@ -129,10 +131,10 @@ impl StateMachine {
         command: Command,
     ) -> Result<(Option<ClientWrite>, CommandResponse)> {
         let stamp = proposal.restriction.client.as_ref();
-        let Some(stamp) = stamp.filter(|_| command.uses_client_window()) else {
+        let Some(stamp) = stamp.filter(|_| proposal.properties.uses_client_window) else {
             return Ok((None, self.execute(proposal, None, command)?));
         };
-        let write = ClientWrite::new(stamp, command.returns_data());
+        let write = ClientWrite::new(stamp, proposal.properties.returns_data);
         match self.state.clients.admit(stamp, proposal.entry.index) {
             Execution::Apply => {
                 let response = self.execute(proposal, Some(write), command)?;
@@ -153,7 +155,7 @@ impl StateMachine {
         client: Option<ClientWrite>,
         command: Command,
     ) -> Result<CommandResponse> {
-        let ProposalEntry { entry, origin, restriction } = proposal;
+        let ProposalEntry { entry, origin, restriction, .. } = proposal;
         let Self { mvcc, state, jobs, examined, .. } = self;
         if let Err(rejection) = restriction.check(&command, state, &mvcc.view(), examined) {
             return Ok(CommandResponse::Rejected(rejection));
@@ -338,7 +340,7 @@ impl StateMachine {
         if let Some(write) = &client {
             self.state.clients.record(write, &response);
         }
-        Ok(AppliedEntry { origin, client, response })
+        Ok(AppliedEntry { client, ..AppliedEntry::new(origin, response) })
     }
 
     /// Runs one step of a command, and stores the command as unfinished if work is left.

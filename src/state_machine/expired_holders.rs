@@ -10,12 +10,13 @@ use super::StateMachine;
 use super::holder_keys::entry_member;
 use super::wait_queues::queue_directory;
 use crate::base::ids::LeaseId;
+use crate::state_machine::Effect;
 
 /// The maximum number of locks and elections that are named for one session.
 const MAX_NAMED: usize = 5;
 
 /// A session that has held locks or leaderships until a tick has deleted its lease.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ExpiredHolder {
     pub lease: LeaseId,
     /// The TTL if it has passed, or `None` if the lease has ended with its process.
@@ -34,13 +35,8 @@ pub struct ExpiredHolder {
 impl StateMachine {
     /// Sets whether the next entries report the attempts of jobs and the holders that expire.
     pub fn set_reporting(&mut self, is_enabled: bool) {
-        self.jobs.attempts.is_enabled = is_enabled;
+        self.jobs.is_reporting = is_enabled;
         self.is_reporting = is_enabled;
-    }
-
-    /// Returns the holders that have expired since the last call, while reporting was enabled.
-    pub fn take_expired_holders(&mut self) -> Vec<ExpiredHolder> {
-        std::mem::take(&mut self.expired_holders)
     }
 
     /// Notes what the lease `id` holds.
@@ -60,7 +56,7 @@ impl StateMachine {
         let member = entry_member(first).filter(|_| lease.owner.is_empty());
         let member = member.and_then(|id| self.state.members.get(id));
         let directory = |key: &&[u8]| queue_directory(&Bytes::copy_from_slice(key));
-        self.expired_holders.push(ExpiredHolder {
+        let holder = ExpiredHolder {
             lease: id,
             passed_ttl: (!leases.is_alive(lease)).then(|| Duration::from_millis(lease.ttl)),
             member: member.map(|member| member.name.clone()),
@@ -68,6 +64,7 @@ impl StateMachine {
             address: lease.address.clone(),
             held: held.iter().take(MAX_NAMED).map(directory).collect(),
             further_held: held.len().saturating_sub(MAX_NAMED),
-        });
+        };
+        self.effects.push(|| Effect::HolderExpired(Box::new(holder)));
     }
 }

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use super::Command;
+use super::keyless_command;
 use super::reserved::ReservedKind;
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
@@ -102,13 +103,9 @@ impl Command {
             Self::Put(put) => put.is_data(),
             Self::Txn(txn) => txn_adds_data(txn),
             Self::Job(job) => job.adds_data(),
-            _ => false,
+            Self::Delete(_) | Self::Claim(_) | Self::Revoke { .. } | Self::Renew { .. } => false,
+            keyless_command!() => false,
         }
-    }
-
-    /// Returns whether the command only gives up a lease, a lock or a claim.
-    pub fn is_release(&self) -> bool {
-        matches!(self, Self::Revoke { .. }) || self.released_lease().is_some()
     }
 
     /// Returns the affected lease if the command only deletes a holder key or gives up a job claim.

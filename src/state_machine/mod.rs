@@ -74,6 +74,7 @@ mod command;
 mod command_response;
 mod cost;
 mod dedup;
+mod effect;
 mod execute;
 mod expired_holders;
 mod fingerprint;
@@ -99,7 +100,7 @@ mod wait_queues;
 use std::fmt;
 use std::sync::Arc;
 
-pub use attempt::{Attempt, AttemptOutcome, EndedAttempt, QueuedKeys};
+pub use attempt::{Attempt, AttemptOutcome, QueuedKeys, TransactAttempt};
 pub use attributes::{
     AttributeChanges, AttributeTable, AttributesVersion, check_attribute_changes,
 };
@@ -108,16 +109,20 @@ pub use client_origins::{CLIENT_WINDOW, ClientWrite, MAX_ORIGINS};
 #[cfg(test)]
 pub use clock::LeaseClock;
 pub use clock::TickDemand;
-#[cfg(any(test, feature = "internals"))]
-pub use command::set_origin;
+pub(crate) use command::keyless_command;
 pub use command::{
-    COMMAND_HEADER_BYTES, Command, MAX_RENEWALS, Origin, decode_command, decode_proposal,
-    decode_request, decode_standing_claim, decode_unstamped, downgrade, encoded_format,
-    encoded_is_from, encoded_raise, encoded_sequence, set_header,
+    AllowedSender, Command, CommandProperties, CommandPurpose, DecodedCommand, EncodedCommand,
+    MAX_RENEWALS, Origin, decode_command, decode_entry, decode_proposal, decode_request,
+    decode_standing_claim, downgrade, header_format, header_origin, put_key_hint, raised_format,
+    set_header, without_header,
 };
+#[cfg(any(test, feature = "internals"))]
+pub use command::{COMMAND_HEADER_BYTES, set_origin};
 pub use command_response::{CommandResponse, Rejection};
-pub use cost::{SMALL_WRITE_BYTES, STEP_COST, estimate_write};
+pub use cost::{SMALL_WRITE_BYTES, STEP_COST};
 pub use dedup::MAX_WINDOW;
+pub use effect::Effect;
+use effect::EffectLog;
 pub use expired_holders::ExpiredHolder;
 pub use holder_keys::{KeyAge, SHARD_COUNT_KEY, entry_member, is_entry_name, is_holder_key};
 pub use lease_keys::LeaseKeys;
@@ -206,7 +211,7 @@ pub struct StateMachine {
     /// Old key versions that a finished multi-step command no longer needs. GC steps free them
     /// gradually, because freeing all at once would delay other entries.
     discarded: Vec<KeyValue>,
-    /// The number of keys that the last entry examined on this member.
+    /// The number of keys that the current entry has examined on this member.
     examined: usize,
     /// The number of small entries that have changed the store, since this member has started.
     small_writes: u64,
@@ -217,11 +222,10 @@ pub struct StateMachine {
     /// Whether values were read from disk for the next entry. If so, no value is evicted from
     /// memory until that entry is applied.
     keeps_values: bool,
-    /// See [`StateMachine::take_ended_attempts`]. Nothing is collected before its first call.
-    ended_attempts: Option<Vec<EndedAttempt>>,
+    /// The effects of the current entry, apart from those on wait queues and jobs.
+    effects: EffectLog,
     /// See [`StateMachine::set_reporting`].
     is_reporting: bool,
-    expired_holders: Vec<ExpiredHolder>,
 }
 
 /// The replicated state except the store.
@@ -253,11 +257,23 @@ pub struct AppliedEntry {
     /// write.
     pub client: Option<ClientWrite>,
     pub response: CommandResponse,
+    /// Whether the members compare their states at this entry.
+    pub starts_state_check: bool,
+    /// The number of keys that the entry has examined on this member.
+    pub examined_keys: usize,
+    pub effects: Vec<Effect>,
 }
 
 impl AppliedEntry {
     fn new(origin: Option<Origin>, response: CommandResponse) -> Self {
-        Self { origin, client: None, response }
+        Self {
+            origin,
+            client: None,
+            response,
+            starts_state_check: false,
+            examined_keys: 0,
+            effects: Vec::new(),
+        }
     }
 }
 
@@ -299,9 +315,8 @@ impl StateMachine {
             attributes_version: AttributesVersion::default(),
             values: StubValues::default(),
             keeps_values: false,
-            ended_attempts: None,
+            effects: EffectLog::default(),
             is_reporting: false,
-            expired_holders: Vec::new(),
         }
     }
 
@@ -342,25 +357,30 @@ impl StateMachine {
     pub fn apply(&mut self, entry: &Entry) -> Result<AppliedEntry> {
         self.check_order(entry, EntryKind::Normal)?;
         self.examined = 0;
-        let applied = if entry.data.is_empty() {
+        self.effect_logs().into_iter().for_each(EffectLog::begin);
+        let mut applied = if entry.data.is_empty() {
             AppliedEntry::new(None, CommandResponse::Empty)
         } else {
-            match decode_committed(entry, self.state.format)? {
-                (_, Command::Continue, _) => self.continue_command(entry.index)?,
-                (_, Command::WallTime { time }, _) => self.reach_wall_time(time),
-                (_, Command::CheckState | Command::Padding { .. }, _) => {
-                    AppliedEntry::new(None, CommandResponse::Empty)
-                }
-                (_, Command::FinishChange { requested_at, refusal, secret }, _) => self
-                    .finish_change(
-                        requested_at,
-                        refusal.map(|refusal| *refusal),
-                        secret,
-                        entry.index,
-                    ),
-                (origin, command, restriction) => {
-                    self.execute_once(&ProposalEntry { entry, origin, restriction }, command)?
-                }
+            let (origin, DecodedCommand { command, properties, restriction }) =
+                decode_committed(entry, self.state.format)?;
+            match command {
+                Command::Continue => self.continue_command(entry.index)?,
+                Command::WallTime { time } => self.reach_wall_time(time),
+                Command::CheckState => AppliedEntry {
+                    starts_state_check: true,
+                    ..AppliedEntry::new(None, CommandResponse::Empty)
+                },
+                Command::Padding { .. } => AppliedEntry::new(None, CommandResponse::Empty),
+                Command::FinishChange { requested_at, refusal, secret } => self.finish_change(
+                    requested_at,
+                    refusal.map(|refusal| *refusal),
+                    secret,
+                    entry.index,
+                ),
+                command => self.execute_once(
+                    &ProposalEntry { entry, origin, properties, restriction },
+                    command,
+                )?,
             }
         };
         self.state.leases.remove_abandoned();
@@ -369,18 +389,21 @@ impl StateMachine {
             self.values = StubValues::default();
         }
         self.set_applied(entry.index, entry.term);
+        applied.examined_keys = self.examined;
+        for log in self.effect_logs() {
+            log.end(&mut applied.effects);
+        }
         Ok(applied)
+    }
+
+    fn effect_logs(&mut self) -> [&mut EffectLog; 3] {
+        [&mut self.effects, &mut self.state.leases.wait_queues.effects, &mut self.jobs.effects]
     }
 
     /// Sets the time since the last tick, for the next entries. It affects only `wait_queues.rs`.
     pub fn set_time_since_tick(&mut self, elapsed_ms: u64) {
         let leases = &mut self.state.leases;
         leases.wait_queues.set_clock(leases.clock().now.saturating_add(elapsed_ms));
-    }
-
-    /// Returns the number of keys that the last call of `apply` has examined on this member.
-    pub fn examined_keys(&self) -> usize {
-        self.examined
     }
 
     pub fn small_writes(&self) -> u64 {
@@ -424,7 +447,6 @@ impl StateMachine {
         self.attributes_version.increase();
         self.values = StubValues::default();
         self.keeps_values = false;
-        self.ended_attempts = None;
         let state = std::mem::replace(&mut self.state, other.state);
         Self {
             jobs: std::mem::replace(&mut self.jobs, other.jobs),
@@ -585,12 +607,12 @@ impl StateMachine {
 ///
 /// An older format is valid, because the command may have been proposed before the cluster's format
 /// was raised.
-fn decode_committed(entry: &Entry, format: Format) -> Result<(Origin, Command, Restriction)> {
-    if let Some(found) = encoded_format(&entry.data).filter(|found| *found > format) {
+fn decode_committed(entry: &Entry, format: Format) -> Result<(Origin, DecodedCommand)> {
+    if let Some(found) = header_format(&entry.data).filter(|found| *found > format) {
         let text = format!("the command in log entry {} has format {found}", entry.index);
         return Err(Error::corrupt(format!("{text}, but the cluster has format {format}")));
     }
-    decode_proposal(entry.data.clone()).map_err(|cause| {
+    decode_entry(entry.data.clone()).map_err(|cause| {
         let text = format!("cannot decode the command in log entry {}", entry.index);
         Error::corrupt(text).because(cause)
     })

@@ -5,6 +5,8 @@
 
 use std::ops::ControlFlow;
 
+use super::command::is_put_with_value;
+use super::cost::Workload;
 use super::txn::{OpCommandResponse, StubValues, TxnCommandResponse};
 use super::unfinished::{KEYS_PER_CHANGE, LargeCommand};
 use super::{Command, CommandResponse, StateMachine, decode_command};
@@ -16,9 +18,7 @@ impl StateMachine {
     /// Returns the stubs whose values `entry` needs from disk. If there are none, `entry` can be
     /// applied.
     pub fn missing_values(&mut self, entry: &Entry) -> Vec<KeyValue> {
-        let may_need =
-            || self.unfinished.is_some() || Command::encoded_may_need_values(&entry.data);
-        if !(self.mvcc.may_have_stubs() && may_need()) {
+        if !self.mvcc.may_have_stubs() || is_put_with_value(&entry.data) {
             return Vec::new();
         }
 
@@ -30,7 +30,9 @@ impl StateMachine {
         let max_keys = self.limits.max_changes * KEYS_PER_CHANGE;
         match (command, unfinished) {
             (Command::Put(put), None) => values.want_kept(&put, view),
-            (command @ Command::Txn(_), None) if !command.needed_values().is_empty() => {
+            (command @ Command::Txn(_), None)
+                if !Workload::of(&command).needed_values().is_empty() =>
+            {
                 let command = LargeCommand::new(command, false).expect("it can take steps");
                 command.try_step(view, &state.attributes, max_keys, values);
             }
@@ -107,19 +109,6 @@ pub(super) fn read_whole(mvcc: &Mvcc, mut stubs: Vec<KeyValue>) -> Result<Vec<Ke
     let files = mvcc.files().ok_or_else(|| Error::corrupt("the store has no history files"))?;
     mvcc.reader().fill(&*files, &mut stubs)?;
     Ok(stubs)
-}
-
-impl Command {
-    /// Returns the keys whose values the command can need, whichever branches it takes.
-    pub fn needed_values(&self) -> Vec<KeyRange> {
-        let mut ranges = Vec::new();
-        match self {
-            Self::Put(put) if put.ignore_value => ranges.push(KeyRange::key(&put.key)),
-            Self::Txn(txn) => txn.collect_needed(&mut ranges),
-            _ => {}
-        }
-        ranges
-    }
 }
 
 /// An incremental search of some ranges for stubs: live keys whose values are only on disk.

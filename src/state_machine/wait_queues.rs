@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::StateMachine;
+use super::effect::{Effect, EffectLog};
 use super::holder_keys::is_entry_name;
 use super::reserved::{ReservedKind, ReservedParts};
 use crate::base::codec::impl_encode;
@@ -35,8 +36,7 @@ pub struct WaitQueues {
     /// The serial number of the latest command that may need several steps. It identifies the
     /// holders that an unfinished command has admitted.
     command_serial: u64,
-    /// See [`StateMachine::take_changed_entries`]. Nothing is collected before its first call.
-    changed: Option<Vec<EntryChange>>,
+    pub(super) effects: EffectLog,
 }
 
 #[derive(Clone, Debug)]
@@ -227,9 +227,7 @@ impl WaitQueues {
     }
 
     fn note_change(&mut self, change: EntryChange) {
-        if let Some(changed) = &mut self.changed {
-            changed.push(change);
-        }
+        self.effects.push(|| Effect::WaitQueue(change));
     }
 
     /// Returns since when the entry with this key is a holder, or `None` if it is not one.
@@ -395,13 +393,6 @@ impl StateMachine {
             waiters: queue.waiters.len(),
         }
     }
-
-    /// Returns the changes of entries since the last call.
-    ///
-    /// The first call returns `None`, because any entry can differ from those of an earlier state.
-    pub fn take_changed_entries(&mut self) -> Option<Vec<EntryChange>> {
-        self.state.leases.wait_queues.changed.replace(Vec::new())
-    }
 }
 
 /// Compares only the keys, because the times differ between members with equal states.
@@ -541,7 +532,7 @@ mod tests {
             for now in 1..999 {
                 queues.set_clock(now);
                 queues.begin_command();
-                queues.changed = Some(Vec::new());
+                queues.effects.begin();
                 if rng.usize(..9) < keys.len() {
                     let key = keys.remove(rng.usize(..keys.len()));
                     let token = token_of(&queues, &key);
@@ -575,7 +566,11 @@ mod tests {
                     if expected == Turn::Granted && !starts.contains_key(key) {
                         starts.insert(key.clone(), now);
                         let admitted = EntryChange::Admitted(key.clone());
-                        assert!(queues.changed.as_ref().unwrap().contains(&admitted));
+                        let mut effects = Vec::new();
+                        queues.effects.clone().end(&mut effects);
+                        assert!(effects.iter().any(|effect| {
+                            matches!(effect, Effect::WaitQueue(change) if *change == admitted)
+                        }));
                     }
                     if at == 0 && kind == ReservedKind::Election {
                         let priority = entry_priority(key);

@@ -24,7 +24,7 @@ pub use crate::base::role_records::RoleRecords;
 pub use crate::base::time::{Instant, nanos};
 pub use crate::client::backend::{Client, ClientHost};
 pub use crate::client::frame::{
-    ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite,
+    ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite, encode_lookup,
 };
 pub use crate::client::stream::{ACKNOWLEDGE_ALL, LinkStream, MAX_WINDOW_BYTES, whole_frame};
 pub use crate::cluster::consensus::{Consensus, ConsensusInit, ConsensusRole, Ticket};
@@ -57,8 +57,8 @@ pub use crate::node::driver::{
 };
 pub use crate::requests::leases::managed::holds::SHARED_SESSION_IDLE_TIME;
 pub use crate::requests::{
-    Backend, BackendInfo, ChunkQuery, Freshness, InitialData, Limits, LocalData, Lookup, Request,
-    Response, Scheduler, Submission, SubmitMode,
+    Backend, BackendInfo, ChangeWait, ChunkQuery, Freshness, InitialData, Limits, LocalData,
+    Lookup, Request, Response, Scheduler, Submission, SubmitMode, control, read, wait, write,
 };
 pub use crate::requests::{CallerState, ManagedLease, PendingDeletion, deadline};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, MAX_TTL_MS};
@@ -72,9 +72,9 @@ pub use crate::state_machine::txn::{
     OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
-    Announcement, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,
-    MemberChange, MemberRejection, Membership, Origin, StateMachine, StateSnapshot, decode_command,
-    encoded_format, encoded_raise, set_origin,
+    AllowedSender, Announcement, Command, CommandResponse, EncodedCommand, Genesis, InviteCommand,
+    MAX_CHANGES, Member, MemberChange, MemberRejection, Membership, Origin, StateMachine,
+    StateSnapshot, decode_command, header_format, raised_format, set_origin,
 };
 pub use crate::state_machine::{
     Attempt, EntryRole, KeyAge, QueueSummary, QueuedKeys, Turn, TurnQuery,
@@ -229,7 +229,7 @@ pub fn stop_guards(backend: &Arc<dyn Backend>, grace: Duration) -> Call<()> {
 
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.
 pub fn end_sessions(backend: &Arc<dyn Backend>) -> Result<()> {
-    Store::new(Arc::clone(backend)).start(Request::EndSessions, Duration::MAX)?;
+    Store::new(Arc::clone(backend)).start(control::EndSessions, Duration::MAX)?;
     Ok(())
 }
 
@@ -239,9 +239,8 @@ pub async fn drain(backend: Arc<dyn Backend>, successor: Option<NodeId>, timeout
     let store = Store::new(Arc::clone(&backend));
     for (request, deadline) in crate::node::closing::drain_steps(&*backend, successor, timeout) {
         let timeout = deadline.since(backend.now());
-        let call = Call::new(&store, async move |context| {
-            context.store.start(request, timeout)?.await.map(drop)
-        });
+        let call =
+            Call::new(&store, async move |context| context.store.start(request, timeout)?.await);
         // As in `Node::close`, the next step follows even if this one fails.
         let _ = call.waits_until("the node was drained").timeout(timeout).await;
     }
@@ -251,8 +250,7 @@ pub async fn drain(backend: Arc<dyn Backend>, successor: Option<NodeId>, timeout
 /// open.
 pub async fn leave(backend: Arc<dyn Backend>, timeout: Duration) -> Result<()> {
     end_sessions(&backend)?;
-    let response = Store::new(backend).start(Request::Leave, timeout)?.await;
-    let response = response.and_then(crate::api::call::FromResponse::from_response);
+    let response = Store::new(backend).start(write::Leave, timeout)?.await;
     match response.and_then(crate::api::changed_member) {
         Err(error) if error.is_removed() => Ok(()),
         result => result.map(drop),

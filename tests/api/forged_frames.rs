@@ -11,9 +11,9 @@ use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
     Announcement, Attempt, COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, ClientStamp, Command,
     CommandResponse, Encode, EntryRole, EventFilter, Freshness, KeyAge, KeyIdentity, LinkIdentity,
-    LinkStream, Lookup, MAX_WINDOW_BYTES, MemberChange, MemberFrame, MemberMessage, OpCommand,
-    PutCommand, Query, QueuedKeys, Rejection, RelayedWrite, Response, Restriction, SlotOffer, Turn,
-    TurnQuery, TxnCommand, whole_frame,
+    LinkStream, MAX_WINDOW_BYTES, MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand,
+    Query, QueuedKeys, Rejection, RelayedWrite, Request, Response, Restriction, SlotOffer, Turn,
+    TurnQuery, TxnCommand, encode_lookup, read, wait, whole_frame,
 };
 use quorate::{
     Access, ClusterId, ErrorKind, FormatRange, Index, KeyRange, Lane, LeaseId, Revision,
@@ -93,8 +93,8 @@ impl Forger {
     }
 }
 
-fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
-    ClientFrame::Lookup { id, timeout: TIMEOUT, lookup: Some(lookup.encode()) }
+fn lookup(id: u64, request: impl Into<Request>) -> ClientFrame {
+    ClientFrame::Lookup { id, timeout: TIMEOUT, lookup: encode_lookup(&request.into()) }
 }
 
 /// Returns the directory of the queue `q` in a scope.
@@ -106,9 +106,9 @@ fn put(key: &'static str) -> PutCommand {
     PutCommand::new(key.into(), "forged".into())
 }
 
-fn keys(op: OpCommand) -> Lookup {
+fn keys(op: OpCommand) -> read::Keys {
     let txn = TxnCommand { success: vec![op], ..TxnCommand::default() };
-    Lookup::Keys { txn, freshness: Freshness { serializable: true, ..Freshness::default() } }
+    read::Keys { txn, freshness: Freshness { serializable: true, ..Freshness::default() } }
 }
 
 fn response(message: MemberMessage) -> quorate::Result<Response> {
@@ -202,7 +202,7 @@ fn leave(claim: ClaimCommand, trailer: &Restriction) -> ClientFrame {
     let id = claim.tag;
     let mut payload = Command::Claim(claim).encode();
     trailer.append_to(&mut payload);
-    lookup(id, &Lookup::StandingClaim(payload.freeze().slice(COMMAND_HEADER_BYTES..)))
+    lookup(id, wait::StandingClaim { claim: payload.freeze().slice(COMMAND_HEADER_BYTES..) })
 }
 
 /// JOB-25, JOB-33
@@ -230,8 +230,8 @@ fn a_worker_has_only_the_rights_of_its_client() {
     let stolen = forger.write(origin, &offer(foreign), &plain);
     assert_eq!(rejection(stolen), Rejection::LeaseNotFound(foreign));
     let queue_of_other = queue_directory("other/");
-    let wait = Lookup::AwaitHandOver { queue: queue_of_other, lease: own, after: Revision::new(0) };
-    let elsewhere = forger.request(&lookup(3, &wait));
+    let wait = wait::HandOver { queue: queue_of_other, lease: own, after: Revision::new(0) };
+    let elsewhere = forger.request(&lookup(3, wait));
     assert_eq!(response(elsewhere).unwrap_err().kind(), ErrorKind::PermissionDenied);
     // This would spend all tags of the other worker.
     let unclaim = Command::Job(standing_claim("own/", foreign, u64::MAX).unclaim());
@@ -263,12 +263,12 @@ fn abandoned_waits_cause_one_withdrawal_of_open_slots() {
 
     let revision = || cluster.store_at(0).header().unwrap().revision;
     let before = (revision(), cluster.at(0).status().raft.last_index);
-    let wait = Lookup::AwaitHandOver { queue, lease, after: Revision::new(1 << 40) };
+    let wait = wait::HandOver { queue, lease, after: Revision::new(1 << 40) };
     for _ in 0..30 {
         let mut forger = Forger::connect(&server, "worker");
         for _ in 0..3 {
-            forger.send(&lookup(1, &wait));
-            forger.request(&lookup(2, &Lookup::Clock));
+            forger.send(&lookup(1, wait.clone()));
+            forger.request(&lookup(2, read::Clock));
             forger.send(&ClientFrame::Cancel { id: 1 });
         }
     }
@@ -339,7 +339,7 @@ fn a_client_cannot_wait_for_the_call_of_another() {
     let losing = Command::Txn(TxnCommand::release("own/7".into(), LeaseId::new(7), age));
     response(owner.write(origin, &losing, &attempt(1))).unwrap();
 
-    let wait = lookup(1, &Lookup::AwaitKeyTurn { client: "owner".into(), call: 1 });
+    let wait = lookup(1, wait::KeyTurn { client: "owner".into(), call: 1 });
     let turn = Forger::connect(&cluster.at(0).client_server(), "worker").request(&wait);
     assert!(matches!(response(turn), Ok(Response::Turn(Turn::Gone))));
 }
@@ -349,7 +349,7 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
     let cluster = open(1);
     let create_revision = cluster.store_at(0).put("secret", "v").wait().unwrap().header.revision;
     let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
-    let writing = lookup(1, &keys(OpCommand::Put(put("own/k"))));
+    let writing = lookup(1, keys(OpCommand::Put(put("own/k"))));
     assert!(response(forger.request(&writing)).unwrap_err().is_invalid());
     let key = KeyIdentity { key: "secret".into(), create_revision, lease: LeaseId::new(0) };
     let range = KeyRange::all();
@@ -357,11 +357,11 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
     let filter = EventFilter::default();
     let turn = TurnQuery { key: "other/1".into(), token: Some(from), role: EntryRole::Waiter };
     for frame in [
-        lookup(2, &Lookup::AwaitKeyGone(key)),
-        lookup(3, &Lookup::AwaitJob(queue_directory("other/"), LeaseId::default())),
+        lookup(2, wait::KeyGone { key }),
+        lookup(3, wait::Job { queue: queue_directory("other/"), lease: LeaseId::default() }),
         ClientFrame::Watch { id: 4, range, from, filter, include_prev: true },
-        lookup(5, &Lookup::Turn(turn.clone())),
-        lookup(6, &Lookup::AwaitTurn(turn)),
+        lookup(5, read::CurrentTurn { query: turn.clone() }),
+        lookup(6, wait::NextTurn { query: turn }),
     ] {
         assert_eq!(
             response(forger.request(&frame)).unwrap_err().kind(),
@@ -381,7 +381,7 @@ fn invalid_bytes_end_only_their_link() {
     let is_physical = false;
     let write = RelayedWrite { origin, sequence: 1, watermark: 1, timeout, is_physical, command };
     // Only renewals may overtake.
-    let [write, read] = [ClientFrame::Write(write), lookup(1, &Lookup::MemberNames)]
+    let [write, read] = [ClientFrame::Write(write), lookup(1, read::MemberNames)]
         .map(|frame| whole_frame(Lane::Urgent, &frame.encode()));
     for bytes in [&[0x3f; 8][..], &[1, 0, 0, 0, 0xee], &write, &read] {
         let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
@@ -401,10 +401,11 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     let mut non_reader = Forger::connect(&server, "a");
     let context = &mut Context::from_waker(Waker::noop());
     // It is the first consumer of the queue, and then only sends.
-    non_reader.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"), LeaseId::default())));
+    non_reader
+        .send(&lookup(0, wait::Job { queue: queue_directory("own/"), lease: LeaseId::default() }));
     let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
     for id in 1..=100 {
-        non_reader.send(&lookup(id, &read));
+        non_reader.send(&lookup(id, read.clone()));
     }
     let Poll::Ready(Some(unread)) = non_reader.link.poll_output(context) else {
         panic!("no output")
@@ -414,7 +415,7 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     while non_reader.link.wants_input() {
         frames += 1;
         assert!(frames < MAX_WINDOW_BYTES as u64 / 8, "the link reads without a limit");
-        non_reader.send(&lookup(frames, &read));
+        non_reader.send(&lookup(frames, read));
         assert!(non_reader.link.poll_closed(context).is_pending());
     }
     let other = LocalConnector::new(move || server.accept("b", Access::all()));
@@ -454,7 +455,7 @@ fn a_client_learns_only_the_clients_of_the_keys_that_it_may_read() {
     }
     let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
     let mut names = |key: &'static str| {
-        response(forger.request(&lookup(1, &Lookup::ClientNames(vec![key.into()]))))
+        response(forger.request(&lookup(1, read::ClientNames { keys: vec![key.into()] })))
     };
     assert!(matches!(names("own/k"), Ok(Response::ClientNames(listed)) if listed[0].1 == "other"));
     assert_eq!(names("other/k").unwrap_err().kind(), ErrorKind::PermissionDenied);

@@ -17,12 +17,12 @@ use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
-    Announcement, Attempt, BootId, COMMAND_HEADER_BYTES, ClaimCommand, ClaimRef, ClientStamp,
-    Command, ConfState, Entry, EntryKind, ExtendedPutCommand, Incarnation, InviteCommand, JobAck,
-    JobChange, JobCommand, KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits,
-    MemberChange, MemberRejection, NewJob, OpCommand, Origin, PutCommand, QueuedKeys, RangeSet,
-    Restriction, RetryPolicy, SlotOffer, StateMachine, WorkerRecord, decode_proposal,
-    decode_request, reload, set_origin,
+    AllowedSender, Announcement, Attempt, BootId, COMMAND_HEADER_BYTES, ClaimCommand, ClaimRef,
+    ClientStamp, Command, ConfState, Entry, EntryKind, ExtendedPutCommand, Incarnation,
+    InviteCommand, JobAck, JobChange, JobCommand, KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS,
+    MachineLimits, MemberChange, MemberRejection, NewJob, OpCommand, Origin, PutCommand,
+    QueuedKeys, RangeSet, Restriction, RetryPolicy, SlotOffer, StateMachine, WorkerRecord,
+    decode_proposal, decode_request, reload, set_origin,
 };
 use quorate::{FormatRange, Index, LeaseId, NodeId, Revision};
 
@@ -247,7 +247,7 @@ fn origin(input: &mut CaseReader<'_>) -> Origin {
 /// Returns the restriction of a command. The bits of `step` select its parts.
 pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Command) -> Restriction {
     let mut restriction = Restriction::default();
-    if step & WITH_CLIENT != 0 && !command.is_for_members() {
+    if step & WITH_CLIENT != 0 && command.properties().sender == AllowedSender::Any {
         let bits = input.byte();
         let name = NAMES[usize::from(bits % 4)].into();
         let owns_all_leases = bits & 4 != 0;

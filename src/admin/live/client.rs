@@ -12,13 +12,22 @@ use super::frame::{AdminReply, AdminRequest, DATA_BYTES};
 use super::pipe::{Pipe, PipeSide, pipe};
 use super::{ClientSummary, NodeSummary, Overview};
 use crate::admin::stopped::{Rescue, StateQuery, StateRow};
-use crate::api::call::unexpected_response;
 use crate::base::format::FormatRange;
 use crate::base::ids::{NodeId, Revision};
 use crate::client::{
     ClientFrame, Connector, Link, LinkStream, MAX_MEMBER_FRAME_BYTES, MemberFrame, MemberMessage,
 };
 use crate::error::{Error, ErrorKind, Result};
+
+/// Like `match`, but returns an error for the replies that the request cannot have.
+macro_rules! match_reply {
+    ($reply:expr, { $($arms:tt)+ }) => {
+        match $reply {
+            $($arms)+
+            _ => return Err(mismatch()),
+        }
+    };
+}
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -84,10 +93,9 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn summary(&self) -> Result<NodeSummary> {
-        match receive(&self.start(&AdminRequest::Summary)?)? {
+        match_reply!(receive(&self.start(&AdminRequest::Summary)?)?, {
             AdminReply::Summary(summary) => Ok(*summary),
-            _ => Err(unexpected_response()),
-        }
+        })
     }
 
     /// Like [`Monitor::overview`](super::Monitor::overview), but examines all keys, and copies up
@@ -97,10 +105,9 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn overview(&self) -> Result<Overview> {
-        match receive(&self.start(&AdminRequest::Overview)?)? {
+        match_reply!(receive(&self.start(&AdminRequest::Overview)?)?, {
             AdminReply::Overview(overview) => Ok(*overview),
-            _ => Err(unexpected_response()),
-        }
+        })
     }
 
     /// Returns the [`clients`](Overview::clients) of an overview, without examining any key.
@@ -109,10 +116,9 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn clients(&self) -> Result<Vec<ClientSummary>> {
-        match receive(&self.start(&AdminRequest::Clients)?)? {
+        match_reply!(receive(&self.start(&AdminRequest::Clients)?)?, {
             AdminReply::Clients(clients) => Ok(clients),
-            _ => Err(unexpected_response()),
-        }
+        })
     }
 
     /// Returns the URL of the node's dashboard, with its secret.
@@ -126,7 +132,7 @@ impl Admin {
     /// - [`Config`](ErrorKind::Config) if the node has no port for a dashboard, or if it runs a
     ///   release whose dashboard has no secret.
     pub fn dashboard_url(&self) -> Result<String> {
-        match self.start(&AdminRequest::DashboardUrl)?.receive()? {
+        match_reply!(self.start(&AdminRequest::DashboardUrl)?.receive()?, {
             AdminReply::DashboardUrl(url) => Ok(url),
             // The request has no argument, so only the request itself can be invalid.
             AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => {
@@ -134,8 +140,7 @@ impl Admin {
                 Err(Error::new(ErrorKind::Config, text))
             }
             AdminReply::Failed(error) => Err(error),
-            _ => Err(unexpected_response()),
-        }
+        })
     }
 
     /// Calls `visit` with each result of a query on the node's own state, until it breaks.
@@ -153,11 +158,10 @@ impl Admin {
     ) -> Result<()> {
         let pipe = self.start(&AdminRequest::Query(query.clone()))?;
         loop {
-            let flow = match receive(&pipe)? {
+            let flow = match_reply!(receive(&pipe)?, {
                 AdminReply::Row(row) => visit(*row),
                 AdminReply::Done => return Ok(()),
-                _ => return Err(unexpected_response()),
-            };
+            });
             if flow.is_break() {
                 return Ok(());
             }
@@ -172,11 +176,10 @@ impl Admin {
     pub fn backup(&self, mut writer: impl Write) -> Result<()> {
         let pipe = self.start(&AdminRequest::Backup)?;
         loop {
-            match receive(&pipe)? {
+            match_reply!(receive(&pipe)?, {
                 AdminReply::Data(bytes) => writer.write_all(&bytes).map_err(write_failed)?,
                 AdminReply::Done => return writer.flush().map_err(write_failed),
-                _ => return Err(unexpected_response()),
-            }
+            });
         }
     }
 
@@ -192,18 +195,16 @@ impl Admin {
         let pipe = self.start(&AdminRequest::Salvage)?;
         let mut lost_keys = Vec::new();
         loop {
-            match receive(&pipe)? {
+            match_reply!(receive(&pipe)?, {
                 AdminReply::Data(bytes) => writer.write_all(&bytes).map_err(write_failed)?,
-                AdminReply::Row(row) => match *row {
+                AdminReply::Row(row) => match_reply!(*row, {
                     StateRow::Key(key) => lost_keys.push(key),
-                    _ => return Err(unexpected_response()),
-                },
+                }),
                 AdminReply::Salvaged { backup, is_history_lost } => {
                     writer.flush().map_err(write_failed)?;
                     return Ok(Rescue { backup, lost_keys, is_history_lost });
                 }
-                _ => return Err(unexpected_response()),
-            }
+            })
         }
     }
 
@@ -227,7 +228,7 @@ impl Admin {
     /// - [`NoSpace`](ErrorKind::NoSpace) unless the node has room for three times the backup.
     pub fn bootstrap_from(&self, mut backup: impl Read, bytes: u64) -> Result<()> {
         let pipe = self.start_bootstrap(Some(bytes))?;
-        let AdminReply::Ready = receive(&pipe)? else { return Err(unexpected_response()) };
+        match_reply!(receive(&pipe)?, { AdminReply::Ready => {} });
         let mut left = bytes;
         while left > 0 {
             let mut data = vec![0; usize::try_from(left).unwrap_or(DATA_BYTES).min(DATA_BYTES)];
@@ -295,6 +296,10 @@ impl Admin {
     }
 }
 
+fn mismatch() -> Error {
+    Error::corrupt("the reply of the node does not match the request")
+}
+
 fn write_failed(error: std::io::Error) -> Error {
     Error::io("cannot write the backup", error)
 }
@@ -312,7 +317,7 @@ fn finish(pipe: &Pipe) -> Result<()> {
     match pipe.receive().map_err(Error::with_unknown_outcome)? {
         AdminReply::Done => Ok(()),
         AdminReply::Failed(error) => Err(error),
-        _ => Err(unexpected_response().with_unknown_outcome()),
+        _ => Err(mismatch().with_unknown_outcome()),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::base::members::{MemberInfo, MemberRole, MemberState};
 use crate::base::time::timeouts;
 use crate::error::Result;
 use crate::node::obstacle_of;
-use crate::requests::Request;
+use crate::requests::read;
 
 /// A node and its cluster, as the node knows them: see [`Admin::summary`](super::Admin::summary).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl NodeSummary {
         let node = &monitor.node;
         let handle = node.store();
         let timeout = handle.backend_limits().election_timeout;
-        let probe = Call::new(&handle, async |context| context.submit::<()>(Request::Probe).await);
+        let probe = Call::new(&handle, async |context| context.submit(read::Probe).await);
         let is_confirmed = probe.timeout(timeouts::SUMMARY_PROBE.of(timeout)).wait().is_ok();
         node.record_probe(is_confirmed);
         let data_age = if is_confirmed { None } else { Some(node.unconfirmed_for()) };

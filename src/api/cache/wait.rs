@@ -1,11 +1,8 @@
 //! Calls that wait until a cache has changed or has reached a revision.
 
-use std::time::Duration;
-
 use super::{Cache, CacheState};
 use crate::api::call::Call;
 use crate::base::ids::Revision;
-use crate::requests::Lookup;
 
 /// Creates a call that waits until a key of the cache has changed after `since`.
 ///
@@ -30,8 +27,7 @@ pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
     let cache = cache.clone();
     let reached = async move |_| {
         if cache.revision()? < revision {
-            let lookup = Lookup::AwaitRevision(revision);
-            cache.shared.store.look_up(lookup, Duration::MAX).await?.complete().await?;
+            cache.shared.store.await_revision(revision).await?;
             cache.update(CacheState::request_progress)?;
         }
         let check = || match cache.update_and_notify(|state| state.revision()) {

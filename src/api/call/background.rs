@@ -10,11 +10,11 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::error::Result;
-use crate::requests::{Request, Submission, SubmitMode};
+use crate::requests::{Submission, SubmitMode, wait};
 
 /// Runs `task` on the thread of the backend after `span`. Drops it if the backend ends first.
 pub(crate) fn run_after(store: &Store, span: Duration, task: impl FnOnce() + Send + 'static) {
-    let (submission, receiver) = Submission::new(Request::Pause, span);
+    let (submission, receiver) = Submission::new(wait::Pause, span);
     if store.backend().submit(submission, SubmitMode::Deferred).is_ok() {
         on_response(store, receiver, move |expired| {
             if matches!(expired, Ok(Ok(_))) {

@@ -18,7 +18,7 @@ use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::ConnectionState::{Reconnecting, Refused};
-use crate::requests::{Request, Submission, SubmitMode};
+use crate::requests::{Submission, SubmitMode, wait};
 
 /// Describes the callers that a call has waited for.
 pub(super) type Obstacle = Box<dyn Fn(Option<Revision>) -> String + Send + Sync>;
@@ -61,7 +61,7 @@ pub(super) fn enforce_timeout<T: 'static>(
 ) -> Result<StepFuture<T>> {
     let store = &limit.store;
     // Do not run the event loop for the timer alone, because the first step usually runs it.
-    let (submission, receiver) = Submission::new(Request::Timer, limit.timeout);
+    let (submission, receiver) = Submission::new(wait::Timer, limit.timeout);
     store.backend().submit(submission, SubmitMode::Batched)?;
     let timer = PendingResponse::new(receiver);
     let state = TimedState {
@@ -106,7 +106,7 @@ struct TimedState<T> {
 
 struct RunningSteps<T> {
     steps: StepFuture<T>,
-    timer: PendingResponse,
+    timer: PendingResponse<()>,
 }
 
 impl<T: 'static> TimedShared<T> {

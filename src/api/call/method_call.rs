@@ -22,6 +22,7 @@
 //! still has no response runs the event loop for all of these requests. The whole batch needs only
 //! one proposal, one append for each follower and one round of leader confirmation for all reads.
 
+use std::cell::Cell;
 use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -30,24 +31,21 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::steps::{Steps, StepsLeft};
-use super::{CallContext, FromResponse, MAX_RESPONSE_DELAY, polled_after_completion};
+use super::{CallContext, MAX_RESPONSE_DELAY, polled_after_completion};
 use crate::api::Store;
 use crate::api::kv::encode_command;
 use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Request, Response, SubmitMode};
+use crate::requests::{Request, Response, ResponseValue, SubmitMode, TypedRequest};
 use crate::state_machine::{Command, CommandResponse};
 
 /// One kind of request: how it is submitted, and how the node's response is converted.
 pub(crate) trait Method: Unpin {
     /// The response of the node.
-    type BackendResponse: FromResponse;
+    type BackendResponse: ResponseValue;
     /// The response that the caller receives.
     type Response;
-
-    /// Whether a request may have taken effect even if no response arrives.
-    const IS_WRITE: bool;
 
     /// Checks the request, then submits it or returns a response at once. Called once.
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>>;
@@ -66,6 +64,7 @@ pub(crate) struct SubmitContext<'a> {
     /// `None` for the `request_timeout` of the node.
     timeout: Option<Duration>,
     mode: SubmitMode,
+    has_effect: &'a Cell<bool>,
 }
 
 /// The result of [`Method::start`].
@@ -84,6 +83,8 @@ pub(crate) struct MethodCall<M: Method> {
     timeout: Option<Duration>,
     method: M,
     state: MethodCallState<M::Response>,
+    /// Whether the call has submitted a request that [can take effect](Request::has_effect).
+    has_effect: bool,
 }
 
 enum MethodCallState<R> {
@@ -99,7 +100,8 @@ enum MethodCallState<R> {
 
 impl<M: Method> MethodCall<M> {
     pub(crate) fn new(store: &Store, method: M) -> Self {
-        Self { store: store.clone(), timeout: None, method, state: MethodCallState::New }
+        let state = MethodCallState::New;
+        Self { store: store.clone(), timeout: None, method, state, has_effect: false }
     }
 
     pub(crate) fn store(&self) -> &Store {
@@ -140,7 +142,7 @@ impl<M: Method> MethodCall<M> {
                 } else {
                     store.shutdown_error()
                 };
-                Err(mark_unknown_if_write::<M>(error))
+                Err(self.mark_unknown(error))
             });
         }
         match self.start_blocking()? {
@@ -218,7 +220,7 @@ impl<M: Method> MethodCall<M> {
         else {
             return match std::mem::replace(&mut self.state, MethodCallState::Ended) {
                 MethodCallState::Stepping(steps) => self.poll_steps(Steps::Left(steps), context),
-                _ => Poll::Ready(Err(mark_unknown_if_write::<M>(polled_after_completion()))),
+                _ => Poll::Ready(Err(self.mark_unknown(polled_after_completion()))),
             };
         };
         let Poll::Ready(result) = Pin::new(receiver).poll(context) else { return Poll::Pending };
@@ -249,7 +251,7 @@ impl<M: Method> MethodCall<M> {
         if let Submitted::Pending(receiver) = &submitted {
             self.store.backend().run_log_io(&mut || receiver.has_message() || receiver.is_closed());
             if !receiver.has_message() {
-                self.store.backend().check_running().map_err(mark_unknown_if_write::<M>)?;
+                self.store.backend().check_running().map_err(|error| self.mark_unknown(error))?;
             }
         }
         Ok(submitted)
@@ -257,7 +259,14 @@ impl<M: Method> MethodCall<M> {
 
     fn start(&mut self, mode: SubmitMode) -> Result<Submitted<M>> {
         self.state = MethodCallState::Ended;
-        self.method.start(&SubmitContext { store: &self.store, timeout: self.timeout, mode })
+        let Self { store, timeout, method, has_effect, .. } = self;
+        let has_effect = Cell::from_mut(has_effect);
+        method.start(&SubmitContext { store, timeout: *timeout, mode, has_effect })
+    }
+
+    /// Marks the outcome as unknown, if the submitted request can take effect.
+    fn mark_unknown(&self, error: Error) -> Error {
+        if self.has_effect { error.with_unknown_outcome() } else { error }
     }
 
     fn finish(
@@ -270,13 +279,14 @@ impl<M: Method> MethodCall<M> {
                 for fence in self.store.scope().fences() {
                     fence.check_response(&response)?;
                 }
-                let response = FromResponse::from_response(response);
-                self.method.finish(&self.store, response.map_err(mark_unknown_if_write::<M>)?)
+                let response = ResponseValue::from_response(response);
+                let response = response.map_err(|error| self.mark_unknown(error))?;
+                self.method.finish(&self.store, response)
             }
             Err(RecvError) => {
                 let error =
                     Error::new(ErrorKind::Closed, "the node was closed before it responded");
-                Err(mark_unknown_if_write::<M>(error))
+                Err(self.mark_unknown(error))
             }
         }
     }
@@ -324,48 +334,50 @@ impl SubmitContext<'_> {
         &self,
         command: &Command,
     ) -> Result<Submitted<M>> {
-        let payload = encode_command(self.store, command)?;
-        self.submit(Request::Write(payload))
+        self.submit(encode_command(self.store, command)?)
     }
 
-    pub(crate) fn submit<M: Method>(&self, request: Request) -> Result<Submitted<M>> {
+    pub(crate) fn submit<M: Method>(
+        &self,
+        request: impl TypedRequest<Response = M::BackendResponse>,
+    ) -> Result<Submitted<M>> {
+        self.send(request.into()).map(Submitted::Pending)
+    }
+
+    fn send(&self, request: Request) -> Result<Receiver<Result<Response>>> {
+        let has_effect = request.has_effect();
         let (submission, receiver) = self.store.submission(request, self.effective_timeout());
         self.store.backend().submit(submission, self.mode)?;
-        Ok(Submitted::Pending(receiver))
+        self.has_effect.set(has_effect);
+        Ok(receiver)
     }
 }
 
-/// Marks the outcome as unknown if the request is a write.
-///
-/// Use this only for errors that occur after the request was submitted.
-fn mark_unknown_if_write<M: Method>(error: Error) -> Error {
-    if M::IS_WRITE { error.with_unknown_outcome() } else { error }
-}
+/// A call whose response needs no conversion.
+pub(crate) type PlainCall<T> = MethodCall<PlainMethod<T>>;
 
-/// A request whose response needs no conversion.
-pub(crate) struct PlainMethod<R, const IS_WRITE: bool> {
+pub(crate) struct PlainMethod<T> {
     /// `None` after the request was submitted.
     request: Option<Request>,
-    response: PhantomData<fn() -> R>,
+    response: PhantomData<fn() -> T>,
 }
 
-impl<R, const IS_WRITE: bool> PlainMethod<R, IS_WRITE> {
-    pub(crate) fn new(request: Request) -> Self {
-        Self { request: Some(request), response: PhantomData }
+impl<T: ResponseValue> PlainCall<T> {
+    pub(crate) fn plain(store: &Store, request: impl TypedRequest<Response = T>) -> Self {
+        Self::new(store, PlainMethod { request: Some(request.into()), response: PhantomData })
     }
 }
 
-impl<R: FromResponse, const IS_WRITE: bool> Method for PlainMethod<R, IS_WRITE> {
-    type BackendResponse = R;
-    type Response = R;
-
-    const IS_WRITE: bool = IS_WRITE;
+impl<T: ResponseValue> Method for PlainMethod<T> {
+    type BackendResponse = T;
+    type Response = T;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        context.submit(self.request.take().ok_or_else(polled_after_completion)?)
+        let request = self.request.take().ok_or_else(polled_after_completion)?;
+        context.send(request).map(Submitted::Pending)
     }
 
-    fn finish(&mut self, _: &Store, response: R) -> Result<Steps<R>> {
+    fn finish(&mut self, _: &Store, response: T) -> Result<Steps<T>> {
         Ok(Steps::Done(response))
     }
 }

@@ -10,12 +10,12 @@ use crate::api::call::{
 };
 use crate::api::response::{Header, LeasesResponse, TimeToLiveResponse};
 use crate::api::scope::Scope;
-use crate::base::ids::{LeaseId, Revision};
+use crate::base::ids::LeaseId;
 use crate::error::Result;
 use crate::mvcc::{KeyRange, KeyValue, RevisionPin, STEP_KEYS};
-use crate::requests::{LeaseState, Lookup, Request};
+use crate::requests::{LeaseState, read};
 use crate::state_machine::LeaseKeys;
-use crate::state_machine::lease::{LeaseFilter, LeasePage};
+use crate::state_machine::lease::LeaseFilter;
 
 /// A request for the remaining time of a lease, created by
 /// [`Store::time_to_live`](crate::Store::time_to_live).
@@ -80,15 +80,9 @@ impl Method for TimeToLiveMethod {
     type BackendResponse = LeaseState;
     type Response = TimeToLiveResponse;
 
-    const IS_WRITE: bool = false;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let filter = LeaseFilter { keys: None, ..context.store.scope().lease_filter() };
-        context.submit(Request::lookup(Lookup::Lease {
-            lease: self.lease,
-            filter,
-            with_keys: self.keys,
-        }))
+        context.submit(read::Lease { lease: self.lease, filter, with_keys: self.keys })
     }
 
     fn finish(&mut self, store: &Store, state: LeaseState) -> Result<Steps<TimeToLiveResponse>> {
@@ -147,9 +141,8 @@ pub(crate) fn leases(store: &Store) -> Call<LeasesResponse> {
         let mut by_expiry = BTreeSet::new();
         let mut after = LeaseId::new(0);
         loop {
-            let lookup = Lookup::Leases { filter: context.store.scope().lease_filter(), after };
-            let (revision, page): (Revision, LeasePage) =
-                context.submit(Request::lookup(lookup)).await?;
+            let lookup = read::Leases { filter: context.store.scope().lease_filter(), after };
+            let (revision, page) = context.submit(lookup).await?;
             by_expiry.extend(page.leases);
             let Some(last) = page.last else {
                 let leases = by_expiry.into_iter().map(|(_, id)| id).collect();

@@ -27,7 +27,7 @@ use super::response::{GrantResponse, Header, KeepAliveResponse, RevokeResponse};
 use crate::api::{Scope, Store};
 use crate::base::ids::{Index, LeaseId};
 use crate::error::{Error, Result};
-use crate::requests::Request;
+use crate::requests::write;
 use crate::state_machine::lease::MAX_TTL_MS;
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
@@ -100,8 +100,6 @@ impl Method for GrantMethod {
     type BackendResponse = CommandResponse;
     type Response = GrantResponse;
 
-    const IS_WRITE: bool = true;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let ttl = effective_ttl(self.ttl, context.store.backend_limits().min_ttl)?;
         let scope = context.store.scope().lease_scope();
@@ -140,7 +138,7 @@ pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveRespons
         let is_plain_handle =
             context.store.scope().with_fence(None).with_holder(None) == Scope::default();
         let response = if is_plain_handle {
-            context.submit_write(Request::KeepAlive(lease)).await?
+            context.submit(write::KeepAlive { lease }).await?
         } else {
             // This handle is scoped or restricted, so its renewal needs a separate log entry. The
             // backend combines `KeepAlive` requests into one entry, and that entry is not checked

@@ -20,13 +20,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::requests::{
-    Backend, BackendInfo, CallerState, LeaseInfo, LeaseOpened, LeaseOpening, LeaseState, Limits,
-    LocalData, Lookup, ManagedLease, ManagedLeaseId, PendingDeletion, Request, Response,
-    ResponseSender, Scheduler, Submission, SubmitMode, TurnWaiters, UnclaimedLease, deadline,
+    Backend, BackendInfo, CallerState, ChangeWait, ControlRequest, HashResult, LeaseInfo,
+    LeaseOpened, LeaseOpening, LeaseState, Limits, LocalData, Lookup, ManagedLease, ManagedLeaseId,
+    PendingDeletion, ReadRequest, Request, Response, ResponseSender, Scheduler, Submission,
+    SubmitMode, TurnWaiters, TypedRequest, UnclaimedLease, WaitRequest, WriteRequest, deadline,
+    read, wait, write,
 };
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
-    Command, CommandResponse, Genesis, LeaseKeys, Member, Origin, QueueSummary, Rejection,
+    Command, CommandResponse, Effect, Genesis, LeaseKeys, Member, Origin, QueueSummary, Rejection,
     StateMachine, Turn, set_origin,
 };
 
@@ -107,7 +109,7 @@ struct FakeNodeState {
 }
 
 struct FakeWaiter {
-    lookup: Lookup,
+    wait: ChangeWait,
     response: ResponseSender,
 }
 
@@ -263,7 +265,7 @@ impl FakeNode {
     /// Does the background work of a real node: deletes abandoned keys.
     pub(crate) fn clean_up(&self) {
         for deletion in self.take_keys_to_delete() {
-            self.state.lock().apply(deletion.encode());
+            self.state.lock().apply(deletion.encode().payload);
         }
     }
 
@@ -347,22 +349,11 @@ impl FakeNodeState {
     fn respond(&mut self, submission: Submission) {
         let Submission { request, timeout, response, .. } = submission;
         let is_write =
-            matches!(request, Request::Write(_) | Request::Compact(_) | Request::KeepAlive(_));
-        if let Request::Lookup(lookup) = &request
-            && lookup.waits()
-        {
-            if let Lookup::AwaitTurn(query) = (**lookup).clone() {
-                self.turn_waiters.add(query, response);
-                self.resolve_turns();
-                return;
-            }
-            self.job_waiters.push(FakeWaiter { lookup: (**lookup).clone(), response });
-            self.wake_job_waiters();
-            return;
-        }
-        if matches!(request, Request::Timer | Request::Pause) {
-            self.timers.push((self.now.after(timeout), response));
-            return;
+            request.has_effect() && !matches!(request, Request::Write(WriteRequest::OpenLease(_)));
+        match request {
+            Request::Wait(WaitRequest::Change(wait)) => return self.add_waiter(*wait, response),
+            Request::Wait(_) => return self.timers.push((self.now.after(timeout), response)),
+            _ => {}
         }
 
         let result = match self.response.clone() {
@@ -378,20 +369,29 @@ impl FakeNodeState {
         self.responses.push((response, result));
     }
 
+    fn add_waiter(&mut self, wait: ChangeWait, response: ResponseSender) {
+        if let ChangeWait::NextTurn(wait::NextTurn { query }) = wait {
+            self.turn_waiters.add(query, response);
+            self.resolve_turns();
+        } else {
+            self.job_waiters.push(FakeWaiter { wait, response });
+            self.wake_job_waiters();
+        }
+    }
+
     fn execute(&mut self, request: Request) -> Response {
         match request {
-            Request::Write(payload) | Request::Compact(payload) => {
-                Response::Applied(self.apply(payload))
-            }
-            Request::KeepAlive(lease) => Response::Applied(self.renew(lease)),
-            Request::OpenLease(opening) => Response::Opened(self.open_lease(*opening)),
-            Request::Lookup(lookup) => self.look_up(*lookup),
-            Request::Read
-            | Request::Probe
-            | Request::AwaitJoin
-            | Request::Transfer { .. }
-            | Request::EndSessions => Response::Done,
-            other => panic!("`submit` does not accept {other:?}"),
+            Request::Write(write) => match write {
+                WriteRequest::Command(command)
+                | WriteRequest::Compact(write::Compact { command }) => {
+                    Response::Applied(self.apply(command.payload))
+                }
+                WriteRequest::KeepAlive(request) => request.respond(self.renew(request.lease)),
+                WriteRequest::OpenLease(open) => Response::Opened(self.open_lease(*open.opening)),
+                WriteRequest::Leave(_) => panic!("a fake node has no members"),
+            },
+            Request::Read(ReadRequest::Lookup(lookup)) => self.look_up(*lookup),
+            Request::Read(_) | Request::Wait(_) | Request::Control(_) => Response::Done,
         }
     }
 
@@ -399,7 +399,7 @@ impl FakeNodeState {
         let machine = &self.machine;
         let revision = self.machine.mvcc().revision();
         match lookup {
-            Lookup::Lease { lease, filter, with_keys } => {
+            Lookup::Lease(read::Lease { lease, filter, with_keys }) => {
                 let info = self.lease_info(lease, &filter);
                 let keys = if with_keys && info.is_some() {
                     machine.lease_keys(lease).unwrap()
@@ -408,13 +408,17 @@ impl FakeNodeState {
                 };
                 Response::Lease(LeaseState { revision, info, keys })
             }
-            Lookup::Leases { filter, after } => {
+            Lookup::Leases(read::Leases { filter, after }) => {
                 Response::Leases((revision, machine.leases().page(&filter, after)))
             }
-            Lookup::Turn(query) => Response::Turn(machine.turn(&query)),
-            Lookup::Clock => Response::Clock(machine.leases().clock().now),
-            Lookup::Hash(_) => Response::Pinned(Box::new(machine.mvcc().pin_history())),
-            Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(&range)),
+            Lookup::CurrentTurn(request) => request.respond(machine.turn(&request.query)),
+            Lookup::Clock(request) => request.respond(machine.leases().clock().now),
+            Lookup::Hash(request) => {
+                request.respond(HashResult::Pinned(Box::new(machine.mvcc().pin_history())))
+            }
+            Lookup::Attributes(request) => {
+                request.respond(machine.attributes().list(&request.range))
+            }
             other => panic!("`submit` does not accept {other:?}"),
         }
     }
@@ -430,7 +434,7 @@ impl FakeNodeState {
     }
 
     fn open_lease(&mut self, opening: LeaseOpening) -> LeaseOpened {
-        let lease = match (opening.adopted, self.apply(opening.payload)) {
+        let lease = match (opening.adopted, self.apply(opening.command.payload)) {
             (None, CommandResponse::Granted { lease, .. }) => lease,
             (Some(lease), CommandResponse::Renewed(renewed)) if renewed[0].is_some() => lease,
             (Some(lease), CommandResponse::Renewed(_)) => {
@@ -486,6 +490,11 @@ impl FakeNodeState {
 
         let applied = self.machine.apply(&entry).unwrap();
         self.machine.publish();
+        for effect in applied.effects {
+            if let Effect::WaitQueue(change) = effect {
+                self.turn_waiters.on_change(change);
+            }
+        }
         if applied.response == CommandResponse::Postponed {
             // A command for a job needs a current lease clock. Like a leader, apply a tick first,
             // and then the command again.
@@ -498,7 +507,6 @@ impl FakeNodeState {
     }
 
     fn resolve_turns(&mut self) {
-        self.turn_waiters.on_changes(self.machine.take_changed_entries());
         let respond = |sender, response| self.responses.push(to_result((sender, response)));
         self.turn_waiters.resolve(&self.machine, respond);
     }
@@ -506,16 +514,16 @@ impl FakeNodeState {
     fn wake_job_waiters(&mut self) {
         let jobs = self.machine.jobs();
         let now = self.machine.leases().clock().now;
-        for FakeWaiter { lookup, response } in std::mem::take(&mut self.job_waiters) {
-            let result = match &lookup {
+        for FakeWaiter { wait, response } in std::mem::take(&mut self.job_waiters) {
+            let result = match &wait {
                 _ if response.is_closed() => continue,
-                Lookup::AwaitJob(queue, lease) if jobs.has_slots(queue, *lease) => {
+                ChangeWait::Job(wait::Job { queue, lease }) if jobs.has_slots(queue, *lease) => {
                     jobs.has_job_for(now, queue, *lease).then_some(Response::Done)
                 }
-                Lookup::AwaitJob(queue, _) => {
+                ChangeWait::Job(wait::Job { queue, .. }) => {
                     (jobs.claimable_count(queue) > 0).then_some(Response::Done)
                 }
-                Lookup::AwaitHandOver { queue, lease, after } => {
+                ChangeWait::HandOver(wait::HandOver { queue, lease, after }) => {
                     let handed = self.machine.handed_jobs(queue, *lease, *after);
                     handed.map(|handed| Response::Handed(Box::new(handed)))
                 }
@@ -523,7 +531,7 @@ impl FakeNodeState {
             };
             match result {
                 Some(result) => self.responses.push((response, Ok(result))),
-                None => self.job_waiters.push(FakeWaiter { lookup, response }),
+                None => self.job_waiters.push(FakeWaiter { wait, response }),
             }
         }
     }
@@ -536,63 +544,63 @@ fn to_result((sender, response): (ResponseSender, Response)) -> (ResponseSender,
 /// Returns the name of a request in the log of the calls.
 fn describe(request: &Request) -> String {
     match request {
-        Request::Write(_) => "write".to_owned(),
-        Request::Compact(_) => "physical compaction".to_owned(),
-        Request::Values { .. } => panic!("a fake node has no files"),
-        Request::Read | Request::Probe | Request::AwaitJoin => "read".to_owned(),
-        Request::Transfer { to, .. } => format!("transfer to {to}"),
-        Request::KeepAlive(lease) => format!("keep {lease} alive"),
-        Request::OpenLease(opening) => {
-            opening.adopted.map_or("open".to_owned(), |lease| format!("adopt {lease}"))
+        Request::Write(WriteRequest::Command(_)) => "write".to_owned(),
+        Request::Write(WriteRequest::Compact(_)) => "physical compaction".to_owned(),
+        Request::Write(WriteRequest::KeepAlive(request)) => format!("keep {} alive", request.lease),
+        Request::Write(WriteRequest::OpenLease(open)) => {
+            open.opening.adopted.map_or("open".to_owned(), |lease| format!("adopt {lease}"))
         }
-        Request::Lookup(lookup) => match &**lookup {
-            Lookup::Lease { lease, with_keys: false, .. } => format!("lease info of {lease}"),
-            Lookup::Lease { lease, .. } => format!("lease info of {lease} and its keys"),
-            Lookup::Leases { .. } => "list leases".to_owned(),
+        Request::Read(ReadRequest::Barrier(_) | ReadRequest::Probe(_) | ReadRequest::Joined(_)) => {
+            "read".to_owned()
+        }
+        Request::Read(ReadRequest::Lookup(lookup)) => match &**lookup {
+            Lookup::Lease(read::Lease { lease, with_keys: false, .. }) => {
+                format!("lease info of {lease}")
+            }
+            Lookup::Lease(read::Lease { lease, .. }) => {
+                format!("lease info of {lease} and its keys")
+            }
+            Lookup::Leases(_) => "list leases".to_owned(),
             Lookup::Attributes(_) => "attributes".to_owned(),
-            Lookup::AwaitJob(..) | Lookup::Clock => format!("{lookup:?}"),
-            Lookup::Turn(_) => "turn".to_owned(),
-            Lookup::AwaitTurn(_) => "wait for the turn".to_owned(),
-            Lookup::AwaitHandOver { .. } => "wait for a hand-over".to_owned(),
+            Lookup::CurrentTurn(_) => "turn".to_owned(),
             Lookup::Hash(_) => "pin".to_owned(),
-            other => panic!("`submit` does not accept {other:?}"),
+            other => format!("{other:?}"),
         },
-        Request::Timer | Request::Pause | Request::ContactLoss | Request::ContactCheck => {
-            "sleep".to_owned()
+        Request::Wait(WaitRequest::Change(wait)) => match &**wait {
+            ChangeWait::NextTurn(_) => "wait for the turn".to_owned(),
+            ChangeWait::HandOver(_) => "wait for a hand-over".to_owned(),
+            other => format!("{other:?}"),
+        },
+        Request::Wait(WaitRequest::Timer(_) | WaitRequest::Pause(_)) => "sleep".to_owned(),
+        Request::Control(ControlRequest::Transfer(request)) => {
+            format!("transfer to {}", request.to)
         }
-        Request::EndSessions => "end sessions".to_owned(),
-        Request::ListMembers
-        | Request::MembersChanged(_)
-        | Request::AttributesChanged(_)
-        | Request::Bootstrap(_)
-        | Request::BeginStop
-        | Request::Leave => {
-            panic!("a fake node has no members")
-        }
+        Request::Control(ControlRequest::EndSessions(_)) => "end sessions".to_owned(),
+        other => panic!("a fake node has no files and no members: {other:?}"),
     }
 }
 
 impl Backend for FakeNode {
     fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
         let mut state = self.state.lock();
-        if matches!(submission.request, Request::ContactLoss) {
+        if matches!(submission.request, Request::Wait(WaitRequest::ContactLoss(_))) {
             state.contact_watchers.push(submission.response);
             return Ok(());
         }
-        if matches!(submission.request, Request::ContactCheck) {
+        if matches!(submission.request, Request::Wait(WaitRequest::ContactCheck(_))) {
             drop(state);
             submission.response.send(Ok(Response::Done));
             return Ok(());
         }
-        if let Request::Lookup(lookup) = &submission.request
-            && matches!(**lookup, Lookup::AwaitKeyTurn { .. })
+        if let Request::Wait(WaitRequest::Change(wait)) = &submission.request
+            && matches!(**wait, ChangeWait::KeyTurn(_))
         {
             drop(state);
             submission.response.send(Ok(Response::Turn(Turn::Granted)));
             return Ok(());
         }
-        if let Request::Lookup(lookup) = &submission.request
-            && matches!(**lookup, Lookup::AwaitHandOver { .. })
+        if let Request::Wait(WaitRequest::Change(wait)) = &submission.request
+            && matches!(**wait, ChangeWait::HandOver(_))
             && let Some(kind) = *self.hand_over_failure.lock()
         {
             return Err(Error::new(kind, "injected error"));
@@ -602,7 +610,10 @@ impl Backend for FakeNode {
         match state.mode.clone() {
             FakeMode::Reject(kind) => return Err(Error::new(kind, "injected error")),
             FakeMode::Hold | FakeMode::RespondOnLogIo
-                if !matches!(request, Request::Timer | Request::Pause) =>
+                if !matches!(
+                    request,
+                    Request::Wait(WaitRequest::Timer(_) | WaitRequest::Pause(_))
+                ) =>
             {
                 state.held_requests.push(submission);
             }

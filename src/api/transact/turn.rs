@@ -11,9 +11,9 @@ use crate::api::Store;
 use crate::api::retry::{MIN_PAUSE, pause};
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Result, WriteOutcome};
-use crate::requests::{Lookup, Request, Response, SubmitMode};
+use crate::requests::{SubmitMode, wait};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
-use crate::state_machine::{Attempt, Command, QueuedKeys, Restriction, Turn};
+use crate::state_machine::{Attempt, Command, EncodedCommand, QueuedKeys, Restriction, Turn};
 
 /// The place of one call in the queues of its keys. Dropping it passes the turn on.
 pub(super) struct CallTurn<'a> {
@@ -74,10 +74,10 @@ impl<'a> CallTurn<'a> {
             let timeout = timeout.unwrap_or_else(|| store.backend().default_timeout());
             let Attempt { call, duration, .. } = self.attempt;
             loop {
-                let lookup = Request::lookup(Lookup::AwaitKeyTurn { client: Bytes::new(), call });
-                let turn = pin!(async { store.start(lookup, Duration::MAX)?.await });
+                let request = wait::KeyTurn { client: Bytes::new(), call };
+                let turn = pin!(async { store.start(request, Duration::MAX)?.await });
                 let turn = match select(turn, pin!(pause(store, timeout))).await {
-                    Either::Left((Ok(Response::Turn(turn)), _)) => turn,
+                    Either::Left((Ok(turn), _)) => turn,
                     // The next attempt reports any error.
                     Either::Left(_) => Turn::Gone,
                     Either::Right((expired, _)) => return expired,
@@ -108,8 +108,9 @@ impl Drop for CallTurn<'_> {
         // An attempt without keys needs no access, no fence and no space.
         let attempt = Some(Attempt { duration, keys: QueuedKeys::None, ..self.attempt });
         let restriction = Restriction { attempt, ..Restriction::default() };
-        let payload = Command::Txn(TxnCommand::default()).encode_with(&restriction);
-        let (submission, _) = self.store.submission(Request::Write(payload), self.max_turn());
+        let command =
+            EncodedCommand::restricted(&Command::Txn(TxnCommand::default()), &restriction);
+        let (submission, _) = self.store.submission(command, self.max_turn());
         // If this write fails, the turn becomes overdue instead.
         let _ = self.store.backend().submit(submission, SubmitMode::Deferred);
     }

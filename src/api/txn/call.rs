@@ -15,7 +15,7 @@ use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValues, STEP_KEYS};
-use crate::requests::{Freshness, Request};
+use crate::requests::Freshness;
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Attempt, Command, CommandResponse};
 
@@ -213,13 +213,11 @@ impl Method for TxnMethod {
     type BackendResponse = CommandResponse;
     type Response = TxnCommandResponse;
 
-    const IS_WRITE: bool = true;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let txn = mem::replace(&mut self.txn, Ok(TxnCommand::default()))?;
         self.deadline = context.deadline();
-        let payload = encode_attempt(context.store, &Command::Txn(txn), self.attempt)?;
-        context.submit(Request::Write(payload))
+        let command = encode_attempt(context.store, &Command::Txn(txn), self.attempt)?;
+        context.submit(command)
     }
 
     fn finish(

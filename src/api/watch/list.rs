@@ -2,14 +2,14 @@
 
 use super::{Watch, Watcher};
 use crate::api::Store;
-use crate::api::call::{FromResponse, MethodCall, Steps, impl_call};
+use crate::api::call::{MethodCall, Steps, impl_call};
 use crate::api::chunks::remove_skipped;
 use crate::api::read_query::{Read, ReadQuery, impl_freshness_options, read_in_steps};
 use crate::api::response::Header;
 use crate::base::time::Instant;
 use crate::error::Result;
 use crate::mvcc::{KeyValue, MvccReader, RangePage};
-use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
+use crate::requests::{ChunkPage, ChunkQuery, Freshness, read};
 
 /// A request that reads a range and then watches it for later changes, without a gap.
 ///
@@ -90,6 +90,7 @@ impl ListQuery {
 }
 
 impl ReadQuery for ListQuery {
+    type Lookup = read::Chunk;
     type Response = Listing;
 
     fn prepare(&mut self, _: &Store) -> Result<()> {
@@ -110,8 +111,8 @@ impl ReadQuery for ListQuery {
         })
     }
 
-    fn to_lookup(&self, freshness: Freshness) -> Lookup {
-        Lookup::Chunk { query: self.first_chunk(), freshness }
+    fn to_lookup(&self, freshness: Freshness) -> read::Chunk {
+        read::Chunk { query: self.first_chunk(), freshness }
     }
 
     /// On a client, takes the first chunk and returns the steps that request the remaining chunks.
@@ -120,11 +121,10 @@ impl ReadQuery for ListQuery {
     fn convert(
         &mut self,
         store: &Store,
-        response: Response,
+        mut page: ChunkPage,
         deadline: Option<Instant>,
     ) -> Result<Steps<Listing>> {
         let mut watcher = self.watcher.take().expect("`prepare` has started the watcher");
-        let mut page = ChunkPage::from_response(response)?;
         let revision = page.revision;
         // Position the watcher now, so that the member keeps the changes after `revision` while
         // the client reads the other chunks.
@@ -139,11 +139,10 @@ impl ReadQuery for ListQuery {
             while after.is_some() {
                 let query = ChunkQuery { at: Some(revision), after, ..first.clone() };
                 let freshness = Freshness { serializable: true, ..Freshness::default() };
-                let request = Request::lookup(Lookup::Chunk { query, freshness });
+                let request = read::Chunk { query, freshness };
                 let default_timeout = store.backend_limits().request_timeout;
                 let timeout = deadline.map_or(default_timeout, |at| at.since(store.now()));
-                let response = store.start(request, timeout.max(default_timeout))?.await?;
-                let mut page = ChunkPage::from_response(response)?;
+                let mut page = store.start(request, timeout.max(default_timeout))?.await?;
                 after = remove_skipped(&mut page, &first.range, reserved);
                 kvs.extend(page.kvs);
             }

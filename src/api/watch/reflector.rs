@@ -23,7 +23,7 @@ use super::pull::{Pull, PullResult, WatchEndState};
 use super::watcher::end_after_error;
 use super::{Listing, Watch, WatchBatch, WatchEnd, Watcher};
 use crate::api::Store;
-use crate::api::call::{CallContext, StepsLeft, unexpected_response};
+use crate::api::call::{CallContext, StepsLeft, faulty_response};
 use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
@@ -347,7 +347,10 @@ enum ListedKey {
 async fn read_value(context: &CallContext, kv: KeyValue, revision: Revision) -> Result<ListedKey> {
     let read = context.store.get(kv.key().to_vec()).at(revision).at_least(revision);
     match context.run(read).await {
-        Ok(response) => response.kv.map(ListedKey::Readable).ok_or_else(unexpected_response),
+        Ok(response) => response
+            .kv
+            .map(ListedKey::Readable)
+            .ok_or_else(|| faulty_response("no value for a listed key")),
         Err(error) if is_caused_by_value(&error) => {
             Ok(ListedKey::Unreadable(UnreadableKey { kv, error }))
         }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | the state, snapshots, backups | set by the last applied upgrade | `state_snapshot.rs` |
 //! | identity, segments, history files | the format of the newest snapshot | `file_header.rs` |
-//! | commands | the format of the proposer's state | `command.rs` |
+//! | commands | the format of the proposer's state | `command/codec.rs` |
 //! | envelopes | the newest format that the sender knows to be in use | `envelope.rs` |
 //! | client frames | the cluster's format, or an older client's newest one | `frame.rs` |
 //!
@@ -17,8 +17,8 @@
 //! file, an envelope or a command never changes either.
 //!
 //! To add a format, raise `Format::NEWEST`, and store the new fixtures beside the old ones. A new
-//! command or option names its format in `Command::format`. The callers of `trial.rs` show how to
-//! change an existing encoding.
+//! command or option names its format in `Command::properties`. The callers of `trial.rs` show how
+//! to change an existing encoding.
 
 #[cfg(any(test, feature = "internals"))]
 pub mod trial;

@@ -36,8 +36,8 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSource;
 use crate::requests::{
-    Backend, BackendInfo, CallerState, ConnectionState, Limits, LocalData, Request, Scheduler,
-    Submission, SubmitMode,
+    Backend, BackendInfo, CallerState, ConnectionState, Limits, LocalData, Scheduler, Submission,
+    SubmitMode, read,
 };
 use crate::transport::Lane;
 
@@ -111,7 +111,7 @@ impl Client {
     ) -> Call<Store> {
         let connect = Call::new(store, async |context| {
             start()?;
-            context.submit::<()>(Request::Read).await?;
+            context.submit(read::Barrier).await?;
             Ok(context.store)
         });
         connect.timeout(CONNECT_TIMEOUT)

@@ -18,16 +18,16 @@ use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
 use crate::base::time::phase::PhaseTracker;
 use crate::base::time::{Instant, timeouts};
 use crate::client::frame::{
-    ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
+    ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage, encode_lookup,
 };
 use crate::client::link::LinkFailure;
 use crate::client::stream::LinkStream;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::RemoteEnd;
 use crate::requests::{
-    AgentContext, AgentSettings, BackendInfo, Deadlines, HolderReserve, Limits, Lookup,
-    ManagedLease, Request, RequestId, RequestLoad, Response, ResponseSender, SlowCallLog,
-    Submission, Timers,
+    AgentContext, AgentSettings, BackendInfo, ChangeWait, ControlRequest, Deadlines, HolderReserve,
+    Limits, ManagedLease, ReadRequest, Request, RequestId, RequestLoad, Response, ResponseSender,
+    SlowCallLog, Submission, Timers, WaitRequest, WriteRequest,
 };
 use crate::state_machine::Origin;
 use crate::transport::Lane;
@@ -175,56 +175,56 @@ impl ClientState {
         let deadline = self.cx.now.after(timeout);
         let cx = &mut self.cx;
         match request {
-            Request::Timer => {
+            Request::Write(write) => self.writes.add(cx, write, deadline, response),
+            Request::Read(_) => {
+                self.lookups.add(cx, encoded_lookup, LookupKind::Read(deadline), response);
+            }
+            Request::Wait(WaitRequest::Change(event)) => {
+                let is_monitor = matches!(*event, ChangeWait::KeyGone(_));
+                let kind = if is_monitor { LookupKind::Monitor } else { LookupKind::Wait };
+                self.lookups.add(cx, encoded_lookup, kind, response);
+            }
+            Request::Wait(WaitRequest::Timer(_)) => {
                 if let Err(response) = self.timers.add(deadline, response, MAX_PENDING_REQUESTS) {
                     let text = format!("too many pending timers (limit {MAX_PENDING_REQUESTS})");
                     cx.fail(response, Error::new(ErrorKind::Overloaded, text));
                 }
             }
-            Request::Pause => self.pauses.add_unlimited(deadline, response),
-            Request::ContactLoss => self.contact_watchers.add_unlimited((), response),
-            Request::ContactCheck => {
+            Request::Wait(WaitRequest::Pause(_)) => self.pauses.add_unlimited(deadline, response),
+            Request::Wait(WaitRequest::ContactLoss(_)) => {
+                self.contact_watchers.add_unlimited((), response);
+            }
+            Request::Wait(WaitRequest::ContactCheck(_)) => {
                 let has_lost_contact = self.connection.contact_ends_at(cx) <= cx.now;
                 cx.wakeups.responses.push((response, Response::of_contact_check(has_lost_contact)));
             }
-            Request::EndSessions => self.begin_close(timeout).responses.push(response),
-            Request::Read => self.lookups.add(cx, None, LookupKind::Read(deadline), response),
-            Request::Lookup(lookup) => {
-                let kind = match *lookup {
-                    Lookup::AwaitKeyGone(_) => LookupKind::Monitor,
-                    _ if lookup.waits() => LookupKind::Wait,
-                    _ => LookupKind::Read(deadline),
-                };
-                self.lookups.add(cx, encoded_lookup, kind, response);
+            Request::Control(ControlRequest::EndSessions(_)) => {
+                self.begin_close(timeout).responses.push(response);
             }
-            write => self.writes.add(cx, write, deadline, response),
+            Request::Wait(WaitRequest::MembersChange(_) | WaitRequest::AttributesChange(_))
+            | Request::Control(_) => cx.fail(response, node_only_error()),
         }
         Ok(())
     }
 
-    /// Checks that the client can accept a request. Returns the encoded request if it is a lookup.
+    /// Checks that the client can accept a request. Returns its lookup, if it has one.
     fn admit(&mut self, submission: &mut Submission) -> Result<Option<Bytes>> {
         let request = &submission.request;
         let lookup = match request {
-            Request::Timer
-            | Request::Pause
-            | Request::ContactLoss
-            | Request::ContactCheck
-            | Request::EndSessions => {
-                return Ok(None);
-            }
+            Request::Wait(WaitRequest::Timer(_))
+            | Request::Control(ControlRequest::EndSessions(_)) => return Ok(None),
+            _ if request.is_wait_of_loop() => return Ok(None),
             _ if self.closing.is_some() => return Err(disconnected_error()),
-            Request::Lookup(lookup) => Some(lookup.encode()),
-            Request::Read => None,
-            write if write.is_write() => None,
-            _ => return Err(Error::invalid("only a node accepts this request")),
+            Request::Write(WriteRequest::Leave(_)) => return Err(node_only_error()),
+            Request::Write(_) | Request::Read(ReadRequest::Barrier(_)) => None,
+            _ => Some(encode_lookup(request).ok_or_else(node_only_error)?),
         };
         self.connection.check_not_refused()?;
         let bytes = lookup.as_ref().map_or(request.payload_bytes(), Bytes::len);
         if lookup.is_some() {
             self.cx.check_frame_size(bytes)?;
         }
-        if matches!(request, Request::Lookup(lookup) if lookup.waits()) {
+        if matches!(request, Request::Wait(_)) {
             self.check_wait_room()?;
             return Ok(lookup);
         }
@@ -595,6 +595,10 @@ impl ClientState {
         }
         std::mem::take(&mut self.cx.wakeups)
     }
+}
+
+fn node_only_error() -> Error {
+    Error::invalid("only a node accepts this request")
 }
 
 fn disconnected_error() -> Error {

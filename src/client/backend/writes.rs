@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::state::ClientContext;
-use crate::api::call::unexpected_response;
 use crate::base::escaped::Escaped;
 use crate::base::ids::{ClusterId, Index};
 use crate::base::time::Instant;
@@ -25,11 +24,11 @@ use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
 use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
 use crate::error::{Error, ErrorKind, WriteOutcome};
 use crate::requests::{
-    AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, Request, RequestId,
-    Response, ResponseSender, WriteOwner, must_repeat_cleanup,
+    AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, RequestId, Response,
+    ResponseSender, ResponseValue, WriteOwner, WriteRequest, must_repeat_cleanup, write,
 };
 use crate::state_machine::{
-    CLIENT_WINDOW, COMMAND_HEADER_BYTES, CommandResponse, Rejection, encoded_sequence,
+    CLIENT_WINDOW, CommandResponse, Rejection, header_origin, without_header,
 };
 use crate::transport::Lane;
 
@@ -66,7 +65,7 @@ enum OriginState {
 /// A caller's write that has not been moved to `ClientWrites::pending` yet.
 struct BacklogWrite {
     id: RequestId,
-    request: Request,
+    request: WriteRequest,
     deadline: Instant,
 }
 
@@ -95,17 +94,18 @@ impl ClientWrites {
     pub(super) fn add(
         &mut self,
         cx: &mut ClientContext,
-        request: Request,
+        request: WriteRequest,
         deadline: Instant,
         response: ResponseSender,
     ) {
         let id = RequestId(cx.next_id());
         let bytes = request.payload_bytes();
-        let is_physical = matches!(request, Request::Compact(_));
+        let is_physical = matches!(request, WriteRequest::Compact(_));
         self.callers.insert(id, WriteCaller { response, bytes, is_physical });
         self.bytes += bytes;
-        cx.has_tied_leases |= matches!(&request, Request::OpenLease(opening) if opening.is_tied);
-        if let Request::KeepAlive(lease) = request {
+        cx.has_tied_leases |=
+            matches!(&request, WriteRequest::OpenLease(open) if open.opening.is_tied);
+        if let WriteRequest::KeepAlive(write::KeepAlive { lease }) = request {
             self.leases.keep_alive(cx, id, lease, deadline);
         } else {
             cx.add_deadline(deadline);
@@ -127,14 +127,17 @@ impl ClientWrites {
         {
             self.backlog_bytes -= request.payload_bytes();
             match request {
-                Request::OpenLease(opening) => {
+                WriteRequest::OpenLease(write::OpenLease { opening }) => {
                     self.leases.open(cx, &mut self.pending, id, *opening, deadline);
                 }
-                Request::Write(payload) | Request::Compact(payload) => {
-                    let pushed = self.pending.push(cx, WriteOwner::Caller(id), payload, deadline);
+                WriteRequest::Command(command)
+                | WriteRequest::Compact(write::Compact { command }) => {
+                    let pushed = self.pending.push(cx, WriteOwner::Caller(id), command, deadline);
                     pushed.expect("the window has room");
                 }
-                other => unreachable!("not a write: {other:?}"),
+                WriteRequest::KeepAlive(_) | WriteRequest::Leave(_) => {
+                    unreachable!("`add` queues no {request:?}")
+                }
             }
         }
         self.leases.maintain(cx, &mut self.pending);
@@ -170,8 +173,8 @@ impl ClientWrites {
         });
 
         for payload in batch {
-            let sequence = encoded_sequence(&payload);
-            let command = payload.slice(COMMAND_HEADER_BYTES..);
+            let sequence = header_origin(&payload).expect("a pending write has a header").sequence;
+            let command = without_header(&payload);
             // Check the size again: the client may have moved to a member with a lower limit since
             // the call was made.
             if let Err(error) = cx.check_frame_size(command.len()) {
@@ -240,12 +243,15 @@ impl ClientWrites {
     pub(super) fn on_written(&mut self, cx: &mut ClientContext, sequence: u64, response: Response) {
         let is_sent = |write: &&PendingWrite| cx.route.is_some_and(|route| write.is_sent_on(route));
         let Some(write) = self.pending.get(sequence).filter(is_sent) else { return };
-        match response {
-            Response::Applied(CommandResponse::Rejected(Rejection::OriginUnknown)) => {
+        let result = response.into_result().and_then(|response| {
+            CommandResponse::from_response(response).map_err(Error::with_unknown_outcome)
+        });
+        match result {
+            Ok(CommandResponse::Rejected(Rejection::OriginUnknown)) => {
                 self.origin = OriginState::Evicted;
                 self.pending.retry(sequence, false);
             }
-            Response::Applied(response) => {
+            Ok(response) => {
                 // Conclude that the lease has ended only if the revocation was sent once. If it was
                 // resent, the response may be about an earlier lease with the same id.
                 if let CommandResponse::Revoked { lease, .. } = &response
@@ -260,13 +266,10 @@ impl ClientWrites {
             }
             // The member's own request timeout has expired, but the write's deadline has not. So
             // send the write again.
-            Response::Failed(error)
-                if error.kind() == ErrorKind::Timeout && cx.now < write.deadline =>
-            {
+            Err(error) if error.kind() == ErrorKind::Timeout && cx.now < write.deadline => {
                 self.pending.retry(sequence, error.outcome() == WriteOutcome::Unknown);
             }
-            Response::Failed(error) => self.on_refused(cx, sequence, error),
-            _ => self.on_refused(cx, sequence, unexpected_response().with_unknown_outcome()),
+            Err(error) => self.on_refused(cx, sequence, error),
         }
     }
 

@@ -15,7 +15,7 @@ use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::LinkStream;
 use crate::config::tokens_match;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{BackendInfo, Request};
+use crate::requests::{BackendInfo, read};
 use crate::transport::Lane;
 
 impl ServedClient {
@@ -62,7 +62,7 @@ impl ServedClient {
         // The read keeps a new client from binding itself to a cluster that may never accept
         // requests.
         if before.cluster != cluster || before.revision < seen {
-            self.store.submit::<()>(Request::Probe, limits.election_timeout).await?;
+            self.store.submit(read::Probe, limits.election_timeout).await?;
         }
 
         let info = self.store.info();

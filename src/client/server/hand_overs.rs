@@ -12,12 +12,12 @@ use bytes::Bytes;
 use super::ServedClient;
 use crate::api::call::Steps;
 use crate::api::retry::pause;
-use crate::base::ids::{LeaseId, Revision};
+use crate::base::ids::LeaseId;
 use crate::base::time::timeouts;
 use crate::error::Result;
-use crate::requests::{Lookup, Request, Response};
-use crate::state_machine::Command;
+use crate::requests::{Response, ResponseValue, wait};
 use crate::state_machine::queue::{ClaimCommand, SlotOffer, SlotsRecord, slots_key};
+use crate::state_machine::{Command, EncodedCommand};
 
 /// The maximum number of waits of a link that receive values. It bounds the responses for a client
 /// that does not read. Further workers fetch their jobs with a claim.
@@ -31,12 +31,8 @@ const MAX_WORKERS: usize = super::link::MAX_REQUESTS;
 pub(super) type WorkerSet = BTreeSet<(Bytes, LeaseId)>;
 
 impl ServedClient {
-    pub(super) async fn await_hand_over(
-        &self,
-        queue: Bytes,
-        lease: LeaseId,
-        after: Revision,
-    ) -> Result<Response> {
+    pub(super) async fn await_hand_over(&self, request: wait::HandOver) -> Result<Response> {
+        let wait::HandOver { queue, lease, after } = request.clone();
         let claim = withdrawal(queue.clone(), lease);
         claim.check()?;
         self.store.scope().check_command(&Command::Claim(claim))?;
@@ -45,16 +41,15 @@ impl ServedClient {
         let is_counted = Arc::strong_count(&counted) <= MAX_HAND_OVERS + 1;
         let _counted = is_counted.then_some(counted);
         self.add_worker(&queue, lease);
-        let wait = Lookup::AwaitHandOver { queue: queue.clone(), lease, after };
-        let mut response = self.store.start(Request::lookup(wait), Duration::MAX)?.await?;
+        let mut handed = self.store.start(request, Duration::MAX)?.await?;
         // The first offer can arrive after the link has forgotten the worker.
         self.add_worker(&queue, lease);
-        if let Response::Handed(handed) = &mut response
+        if let Some(handed) = &mut handed
             && !is_counted
         {
             handed.shorten(after);
         }
-        self.finish(Steps::Done(response), None).await
+        self.finish(Steps::Done(handed.into_response()), None).await
     }
 
     fn add_worker(&self, queue: &[u8], lease: LeaseId) {
@@ -93,7 +88,7 @@ impl ServedClient {
                 && self.has_granted(lease)
                 && self.server.withdrawals.lock().insert(worker.clone());
             if is_due {
-                let write = Request::Write(Command::Claim(withdrawal(queue, lease)).encode());
+                let write = EncodedCommand::new(&Command::Claim(withdrawal(queue, lease)));
                 let timeout = self.store.backend_limits().retry_timeout();
                 let pending = Arc::clone(&self.server.withdrawals);
                 self.store.start_detached(write, timeout, move || {

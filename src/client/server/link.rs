@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::future::Either;
 
 use super::ServedClient;
 use super::connected::{ClientRegistration, ConnectedClient};
@@ -16,7 +17,7 @@ use super::frame_pool::ReservationStage;
 use super::presence::FreezeDetector;
 use super::tasks::LinkTasks;
 use super::watchers::LinkWatchers;
-use crate::base::codec::{ByteReader, Malformed, decode_all};
+use crate::base::codec::Malformed;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Revision};
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
@@ -24,16 +25,15 @@ use crate::base::time::{Instant, timeouts};
 use crate::base::waker_set::WakerSlot;
 use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES, MemberFrame,
-    MemberMessage, RelayedWrite, WAIT_OVERHEAD_BYTES,
+    MemberMessage, RelayedWrite, WAIT_OVERHEAD_BYTES, decode_lookup,
 };
 use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::{LinkStream, MAX_WINDOW_BYTES};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValues;
 use crate::mvcc::watch::WatchSpec;
-use crate::requests::{BackendInfo, Limits, Lookup, Request, Response};
-use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
-use crate::state_machine::{Command, CommandResponse};
+use crate::requests::{BackendInfo, Limits, Response, read};
+use crate::state_machine::{Command, CommandPurpose, CommandResponse, decode_request};
 use crate::transport::Lane;
 
 /// The link stops processing frames while it has this many pending requests. A client that obeys
@@ -255,7 +255,9 @@ impl MemberLink {
         if !self.writes.insert(write.sequence) {
             return Err(Malformed { what: "sequence of a write" });
         }
-        if lane == Lane::Urgent && !Command::is_renewal_without_header(&write.command) {
+        let is_renewal =
+            |(command, _): (Command, _)| command.properties().purpose == CommandPurpose::Renewal;
+        if lane == Lane::Urgent && !decode_request(write.command.clone()).is_ok_and(is_renewal) {
             return Err(Malformed { what: "urgent write" });
         }
         let client = Arc::clone(&self.client);
@@ -292,7 +294,7 @@ impl MemberLink {
                 });
             }
             ClientFrame::Lookup { id, timeout, lookup } => {
-                self.look_up(id, lookup, timeout, bytes)?;
+                self.look_up(id, lookup.as_ref(), timeout, bytes)?;
             }
             ClientFrame::Watch { id, range, from, filter, include_prev } => {
                 let from = Some(from.max(Revision::new(1)));
@@ -317,36 +319,45 @@ impl MemberLink {
     fn look_up(
         &mut self,
         id: u64,
-        lookup: Option<Bytes>,
+        lookup: Option<&Bytes>,
         timeout: Duration,
         bytes: usize,
     ) -> Result<(), Malformed> {
-        let decode =
-            |bytes| decode_all(ByteReader::with_limits(bytes, MAX_ITEMS, MAX_DEPTH + 1), "lookup");
-        let lookup: Option<Lookup> = lookup.map(decode).transpose()?;
-        let waits = lookup.as_ref().is_some_and(Lookup::waits);
-
+        let client = Arc::clone(&self.client);
+        let reply = move |result: Result<Response>| MemberMessage::Reply {
+            id,
+            response: result.unwrap_or_else(Response::Failed),
+        };
+        let lookup = match lookup.map(decode_lookup).transpose()? {
+            None => None,
+            Some(Either::Left(lookup)) => Some(lookup),
+            Some(Either::Right(event)) => {
+                self.wait(id, bytes, async move { reply(client.wait_for(event).await) });
+                return Ok(());
+            }
+        };
         // Cap the timeout, because the request keeps running in the node even if the link ends. If
         // the client's deadline is later, the client resends the request.
         let timeout = timeout.min(self.limits.retry_timeout());
-        let client = Arc::clone(&self.client);
-        let task = async move {
-            let result = match lookup {
+        self.spawn(Lane::Bulk, bytes, async move {
+            reply(match lookup {
                 Some(lookup) => client.look_up(lookup, timeout).await,
-                None => client.store.submit(Request::Read, timeout).await,
-            };
-            MemberMessage::Reply { id, response: result.unwrap_or_else(Response::Failed) }
-        };
+                None => client.forward(read::Barrier, timeout).await,
+            })
+        });
+        Ok(())
+    }
 
-        if !waits {
-            self.spawn(Lane::Bulk, bytes, task);
-            return Ok(());
-        }
+    fn wait(
+        &mut self,
+        id: u64,
+        bytes: usize,
+        task: impl Future<Output = MemberMessage> + Send + 'static,
+    ) {
         match self.check_wait_room(bytes) {
             Ok(bytes) => self.waits.spawn(id, bytes, task),
             Err(error) => self.reply_with(id, error),
         }
-        Ok(())
     }
 
     /// Checks that the link has room for another watcher or waiting lookup.
@@ -612,7 +623,7 @@ impl MemberLink {
         if now.since(since) >= interval && !self.is_current_within(interval) {
             server.confirming_since.store(now.nanos(), Ordering::Relaxed);
             // Ignore the result. The next pong gets the outcome from `is_current_within`.
-            let _ = server.store.start(Request::Probe, timeout);
+            let _ = server.store.start(read::Probe, timeout);
         }
     }
 

@@ -2,22 +2,18 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::ServedClient;
-use crate::api::call::FromResponse;
-use crate::base::ids::LeaseId;
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, RevisionPin, STEP_KEYS};
 use crate::requests::{
-    ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, MAX_RESPONSE_BYTES, Request, Response,
+    ChangeWait, ChunkPage, ChunkQuery, HashResult, KeyHash, Lookup, MAX_NAMED_LEASES,
+    MAX_RESPONSE_BYTES, Request, Response, ResponseValue, read, wait,
 };
 use crate::requests::{LeaseInfo, LeaseState};
-use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::check_directory;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
-use crate::state_machine::{Command, LeaseKeys, decode_standing_claim, queue_directory};
+use crate::state_machine::{Command, LeaseKeys, TurnQuery, decode_standing_claim, queue_directory};
 
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
@@ -44,86 +40,102 @@ pub(super) struct KeptPin {
 
 impl ServedClient {
     pub(super) async fn look_up(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
+        let scope = self.store.scope();
         match lookup {
-            Lookup::Keys { txn, freshness } => {
-                self.read_keys(txn, freshness, timeout).await.map(Response::Keys)
+            Lookup::Keys(request) => self.read_keys(request, timeout).await.map(Response::Keys),
+            Lookup::Chunk(request) => self.read_chunk(request, timeout).await.map(Response::Chunk),
+            Lookup::CurrentTurn(request) => {
+                self.check_wait_queue(&request.query)?;
+                self.forward(request, timeout).await
             }
-            Lookup::Chunk { query, freshness } => {
-                self.read_chunk(self.limit_chunk(query)?, freshness, timeout).await
+            Lookup::Lease(request) => self.inspect(self.read_lease(request, timeout)).await,
+            Lookup::Leases(mut request) => {
+                request.filter.owner = scope.lease_filter().owner;
+                self.inspect(self.store.submit(request, timeout)).await
             }
-            // `self.store` is restricted, so it checks the access to the key. These lookups only
-            // wait, so they do not take `scan_turn`: holding it would block the link's long reads.
-            Lookup::AwaitRevision(_) | Lookup::AwaitKeyGone(_) => {
-                self.store.look_up(lookup, timeout).await?.complete().await
+            Lookup::Attributes(request) => {
+                scope.check_maintenance("read attributes")?;
+                self.inspect(self.store.submit(request, timeout)).await
             }
-            Lookup::AwaitJob(ref queue, _) => {
-                check_directory(queue)?;
-                self.store.scope().check_read(&KeyRange::prefix(queue))?;
-                self.store.start(Request::lookup(lookup), timeout)?.await
+            Lookup::Hash(request) => self.inspect(self.hash(request)).await,
+            Lookup::ClientNames(mut request) => {
+                request.keys.truncate(MAX_NAMED_LEASES);
+                request.keys.iter().try_for_each(|key| scope.check_read_key(key))?;
+                self.inspect(self.store.submit(request, timeout)).await
             }
-            Lookup::Turn(ref query) | Lookup::AwaitTurn(ref query) => {
-                self.store.scope().check_read(&KeyRange::prefix(queue_directory(&query.key)))?;
-                self.store.start(Request::lookup(lookup), timeout)?.await
-            }
-            Lookup::AwaitKeyTurn { call, .. } => {
-                let lookup = Lookup::AwaitKeyTurn { client: self.name.clone(), call };
-                self.store.start(Request::lookup(lookup), timeout)?.await
-            }
-            Lookup::AwaitClaimEnd { lease, after, .. } => {
-                let filter = self.store.scope().lease_filter();
-                let lookup = Lookup::AwaitClaimEnd { lease, filter, after };
-                self.store.start(Request::lookup(lookup), timeout)?.await
-            }
-            Lookup::StandingClaim(ref body) => {
-                let (claim, _) = decode_standing_claim(body.clone())?;
-                self.store.scope().check_command(&Command::Claim(claim))?;
-                self.store.start(Request::lookup(lookup), timeout)?.await
-            }
-            Lookup::AwaitHandOver { queue, lease, after } => {
-                Box::pin(self.await_hand_over(queue, lease, after)).await
-            }
-            // Box the future for these rare lookups. It is large, and would otherwise enlarge the
-            // future of every read.
-            other => Box::pin(self.scan_turn.run(self.inspect(other, timeout))).await,
+            Lookup::MemberNames(request) => self.inspect(self.store.submit(request, timeout)).await,
+            Lookup::Clock(request) => self.inspect(self.store.submit(request, timeout)).await,
         }
     }
 
+    /// Waits for an event. A wait does not take `scan_turn`, which would block the long reads.
+    pub(super) async fn wait_for(&self, event: ChangeWait) -> Result<Response> {
+        let scope = self.store.scope();
+        match event {
+            ChangeWait::Progress(wait::Progress { revision }) => {
+                Box::pin(self.store.await_revision(revision)).await.map(|()| Response::Done)
+            }
+            // `self.store` is restricted, so it checks the access to the key.
+            ChangeWait::KeyGone(wait::KeyGone { key }) => {
+                Box::pin(self.store.await_key_gone(key)).await.map(|()| Response::Done)
+            }
+            ChangeWait::Job(request) => {
+                check_directory(&request.queue)?;
+                scope.check_read(&KeyRange::prefix(&request.queue))?;
+                self.forward(request, Duration::MAX).await
+            }
+            ChangeWait::NextTurn(request) => {
+                self.check_wait_queue(&request.query)?;
+                self.forward(request, Duration::MAX).await
+            }
+            ChangeWait::KeyTurn(request) => {
+                let client = self.name.clone();
+                self.forward(wait::KeyTurn { client, ..request }, Duration::MAX).await
+            }
+            ChangeWait::ClaimEnd(request) => {
+                let filter = scope.lease_filter();
+                self.forward(wait::ClaimEnd { filter, ..request }, Duration::MAX).await
+            }
+            ChangeWait::StandingClaim(request) => {
+                let (claim, _) = decode_standing_claim(request.claim.clone())?;
+                scope.check_command(&Command::Claim(claim))?;
+                self.forward(request, Duration::MAX).await
+            }
+            ChangeWait::HandOver(request) => Box::pin(self.await_hand_over(request)).await,
+        }
+    }
+
+    /// Passes a checked request to the node, and returns its response as it is.
+    pub(super) fn forward(
+        &self,
+        request: impl Into<Request>,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Response>> {
+        self.store.submit(request.into(), timeout)
+    }
+
     /// Runs a lookup that copies a part of the state.
-    async fn inspect(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
-        let store = &self.store;
-        Ok(match lookup {
-            Lookup::Lease { lease, filter, with_keys } => {
-                Response::Lease(self.read_lease(lease, filter.scope, with_keys, timeout).await?)
-            }
-            Lookup::Leases { filter, after } => {
-                let filter = LeaseFilter { owner: store.scope().lease_filter().owner, ..filter };
-                store.submit(Request::lookup(Lookup::Leases { filter, after }), timeout).await?
-            }
-            Lookup::Attributes(range) => {
-                store.scope().check_maintenance("read attributes")?;
-                store.submit(Request::lookup(Lookup::Attributes(range)), timeout).await?
-            }
-            Lookup::Hash(at) => {
-                let hashed = store.hash().at(at.unwrap_or_default()).await?;
-                Response::Hash(KeyHash {
-                    current: hashed.header.revision,
-                    value: hashed.hash,
-                    revision: hashed.revision,
-                    compacted: hashed.compacted,
-                })
-            }
-            Lookup::ClientNames(mut keys) => {
-                keys.truncate(MAX_NAMED_LEASES);
-                for key in &keys {
-                    store.scope().check_read_key(key)?;
-                }
-                store.submit(Request::lookup(Lookup::ClientNames(keys)), timeout).await?
-            }
-            Lookup::MemberNames | Lookup::Clock => {
-                store.submit(Request::lookup(lookup), timeout).await?
-            }
-            other => unreachable!("`look_up` handles {other:?}"),
-        })
+    ///
+    /// The future of these rare lookups is boxed. It would otherwise enlarge that of every read.
+    fn inspect<T: ResponseValue>(
+        &self,
+        lookup: impl Future<Output = Result<T>>,
+    ) -> impl Future<Output = Result<Response>> {
+        Box::pin(async move { self.scan_turn.run(lookup).await.map(T::into_response) })
+    }
+
+    fn check_wait_queue(&self, query: &TurnQuery) -> Result<()> {
+        self.store.scope().check_read(&KeyRange::prefix(queue_directory(&query.key)))
+    }
+
+    async fn hash(&self, read::Hash { at }: read::Hash) -> Result<HashResult> {
+        let hashed = self.store.hash().at(at.unwrap_or_default()).await?;
+        Ok(HashResult::Done(KeyHash {
+            current: hashed.header.revision,
+            value: hashed.hash,
+            revision: hashed.revision,
+            compacted: hashed.compacted,
+        }))
     }
 
     /// Returns until when a response may wait for room. Without a budget, it never waits.
@@ -133,10 +145,10 @@ impl ServedClient {
 
     async fn read_chunk(
         &self,
-        query: ChunkQuery,
-        freshness: Freshness,
+        read::Chunk { query, freshness }: read::Chunk,
         timeout: Duration,
-    ) -> Result<Response> {
+    ) -> Result<ChunkPage> {
+        let query = self.limit_chunk(query)?;
         let deadline = self.deadline(timeout);
         let is_continued =
             |kept: &mut KeptPin| query.after.is_some() && query.at == Some(kept.pin.revision());
@@ -159,8 +171,7 @@ impl ServedClient {
 
     async fn read_keys(
         &self,
-        mut txn: TxnCommand,
-        freshness: Freshness,
+        read::Keys { mut txn, freshness }: read::Keys,
         timeout: Duration,
     ) -> Result<TxnCommandResponse> {
         let store = &self.store;
@@ -173,9 +184,8 @@ impl ServedClient {
 
         let max_keys = limit_pages(&mut txn);
         let deadline = self.deadline(timeout);
-        let steps = store.look_up(Lookup::Keys { txn, freshness }, timeout).await?;
+        let steps = store.look_up_keys(read::Keys { txn, freshness }, timeout).await?;
         let response = self.finish(steps, deadline).await?;
-        let response = TxnCommandResponse::from_response(response)?;
         check_pages(&response, max_keys)?;
         store.check_response_size(|| response.data_bytes())?;
         Ok(response)
@@ -195,11 +205,10 @@ impl ServedClient {
 
     async fn read_lease(
         &self,
-        lease: LeaseId,
-        scope: Bytes,
-        with_keys: bool,
+        read::Lease { lease, filter, with_keys }: read::Lease,
         timeout: Duration,
     ) -> Result<LeaseState> {
+        let scope = filter.scope;
         let request = self.store.scoped(&scope).time_to_live(lease).timeout(timeout);
         let found = if with_keys { request.keys() } else { request }.await?;
         let bytes = found.keys.iter().map(|key| scope.len() + key.len() + size_of::<u32>()).sum();

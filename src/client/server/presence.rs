@@ -16,8 +16,8 @@ use crate::api::Store;
 use crate::api::call::PendingResponse;
 use crate::base::time::{Instant, timeouts, whole_millis};
 use crate::client::frame::LinkIdentity;
-use crate::requests::Request;
-use crate::state_machine::{Command, LeaseProcess};
+use crate::requests::wait;
+use crate::state_machine::{Command, CommandResponse, EncodedCommand, LeaseProcess};
 
 /// What one link has reported about its client.
 pub(super) struct LinkPresence {
@@ -29,7 +29,7 @@ pub(super) struct LinkPresence {
     /// Whether a `ProcessConnected` command must be submitted, for the first time or again.
     is_unreported: bool,
     /// The pending response to the last `ProcessConnected` command, if any.
-    report: Option<PendingResponse>,
+    report: Option<PendingResponse<CommandResponse>>,
 }
 
 impl LinkPresence {
@@ -88,9 +88,9 @@ impl LinkPresence {
         self.identity.process.map(|id| LeaseProcess::Client { name: self.name.clone(), id })
     }
 
-    fn submit(&self, command: &Command) -> Option<PendingResponse> {
+    fn submit(&self, command: &Command) -> Option<PendingResponse<CommandResponse>> {
         let timeout = self.store.backend_limits().request_timeout;
-        self.store.start(Request::Write(command.encode()), timeout).ok()
+        self.store.start(EncodedCommand::new(command), timeout).ok()
     }
 }
 
@@ -103,7 +103,7 @@ pub(super) struct FreezeDetector {
     polled_at: Option<Instant>,
     /// When the last freeze has ended.
     resumed_at: Option<Instant>,
-    timer: Option<PendingResponse>,
+    timer: Option<PendingResponse<()>>,
 }
 
 impl FreezeDetector {
@@ -117,7 +117,7 @@ impl FreezeDetector {
 
         if self.timer.is_none() {
             // Without a timer, silence counts as a freeze, and the leases expire normally.
-            self.timer = store.start(Request::Pause, timeouts::LINK_POLL.of(timeout)).ok();
+            self.timer = store.start(wait::Pause, timeouts::LINK_POLL.of(timeout)).ok();
         }
         let Some(timer) = &mut self.timer else { return };
         let Poll::Ready(result) = timer.poll_unpin(context) else { return };

@@ -5,30 +5,26 @@
 //! members (`state_machine/restriction.rs`).
 
 use std::future::poll_fn;
-use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::lookups::{check_pages, limit_pages};
 use super::{ServedClient, log_administration};
-use crate::api::Store;
-use crate::api::call::{MethodCall, PlainMethod, Steps};
+use crate::api::call::{PlainCall, Steps};
 use crate::api::kv::encode_relayed;
 use crate::api::txn::complete_reads;
 use crate::base::codec::checksum;
 use crate::base::ids::LeaseId;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{HolderId, LocalData, Request, response_lost};
+use crate::requests::{HolderId, LocalData, response_lost, write};
 use crate::state_machine::{
-    ClientStamp, Command, CommandResponse, KeyIdentity, Rejection, decode_request,
+    ClientStamp, Command, CommandResponse, EncodedCommand, KeyIdentity, Rejection, decode_request,
 };
-
-type WriteCall = MethodCall<PlainMethod<CommandResponse, true>>;
 
 /// A checked write, and what the member needs to complete its response.
 struct PendingRelay {
-    call: WriteCall,
+    call: PlainCall<CommandResponse>,
     command: Command,
     fences: Vec<KeyIdentity>,
     /// The maximum number of keys that each read of a transaction may return.
@@ -39,10 +35,9 @@ struct PendingRelay {
 
 impl ServedClient {
     pub(super) async fn open_origin(&self) -> Result<CommandResponse> {
-        let payload = Command::OpenOrigin { name: self.name.clone() }.encode();
+        let command = EncodedCommand::new(&Command::OpenOrigin { name: self.name.clone() });
         let timeout = self.store.backend_limits().retry_timeout();
-        let mut call = write_call(&self.server.store, Request::Write(payload), timeout);
-        check_proposer(poll_fn(|context| call.poll(context)).await?)
+        check_proposer(self.server.store.submit(command, timeout).await?)
     }
 
     /// Checks a write, and adds the client's stamp.
@@ -81,24 +76,22 @@ impl ServedClient {
             _ => {}
         }
         let fences = restriction.fences.clone();
-        let payload = encode_relayed(&self.store, &command, restriction)?;
+        let encoded = encode_relayed(&self.store, &command, restriction)?;
         if let Command::Grant { process: Some(id), .. } = command {
             self.presence.lock().on_grant(id);
         }
 
-        let (request, timeout) = if is_physical && matches!(command, Command::Compact { .. }) {
-            (Request::Compact(payload), timeout)
+        let holder = (!fences.is_empty()).then(|| HolderId::Client(checksum(0, &self.name)));
+        let for_holder = holder.map(|holder| self.store.for_holder(holder));
+        let store = for_holder.as_ref().unwrap_or(&self.store);
+        let (mut call, timeout) = if is_physical && matches!(command, Command::Compact { .. }) {
+            (PlainCall::plain(store, write::Compact { command: encoded }), timeout)
         } else {
             // Cap the timeout, because the request keeps running in the node even if the link ends.
             // If the client's deadline is later, the client resends the request.
-            (Request::Write(payload), timeout.min(self.store.backend_limits().retry_timeout()))
+            (PlainCall::plain(store, encoded), timeout.min(store.backend_limits().retry_timeout()))
         };
-        let call = if fences.is_empty() {
-            write_call(&self.store, request, timeout)
-        } else {
-            let holder = HolderId::Client(checksum(0, &self.name));
-            write_call(&self.store.for_holder(holder), request, timeout)
-        };
+        call.set_timeout(timeout);
         Ok(PendingRelay { call, command, fences, max_keys, owns_all_leases })
     }
 
@@ -165,12 +158,6 @@ impl ServedClient {
         let min_ttl = self.store.backend_limits().min_ttl.as_millis();
         *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));
     }
-}
-
-fn write_call(store: &Store, request: Request, timeout: Duration) -> WriteCall {
-    let mut call = MethodCall::new(store, PlainMethod::new(request));
-    call.set_timeout(timeout);
-    call
 }
 
 /// Turns a rejection into an error if its cause is the relaying member rather than the write.

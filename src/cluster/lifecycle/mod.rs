@@ -65,7 +65,7 @@ use crate::mvcc::watch::WatchHub;
 use crate::requests::{HolderState, LeaseInfo, ManagedLease, WaitStage};
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::JobIndex;
-use crate::state_machine::{EndedAttempt, EntryChange, ExpiredHolder, MachineLimits, StateMachine};
+use crate::state_machine::{MachineLimits, StateMachine};
 
 /// What a node has recovered from its data directory.
 pub struct RecoveredMember {
@@ -633,21 +633,6 @@ impl Core {
 
     pub fn jobs_mut(&mut self) -> &mut JobIndex {
         self.serving.machine.jobs_mut()
-    }
-
-    /// See [`StateMachine::take_expired_holders`].
-    pub fn take_expired_holders(&mut self) -> Vec<ExpiredHolder> {
-        self.serving.machine.take_expired_holders()
-    }
-
-    /// See [`StateMachine::take_changed_entries`].
-    pub fn take_changed_entries(&mut self) -> Option<Vec<EntryChange>> {
-        self.serving.machine.take_changed_entries()
-    }
-
-    /// See [`StateMachine::take_ended_attempts`].
-    pub fn take_ended_attempts(&mut self) -> Option<Vec<EndedAttempt>> {
-        self.serving.machine.take_ended_attempts()
     }
 
     /// Writes a key to this member's state only, to simulate a bug that makes the states diverge.

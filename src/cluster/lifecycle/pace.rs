@@ -12,20 +12,20 @@ use crate::base::vec_map::{VecMap, VecSet};
 /// The usual number of nodes that a round probes. It is higher if `MAX_ROUNDS` requires that.
 const NODES_PER_ROUND: usize = 2;
 
-/// Each target has its turn within this many rounds, before the reports on both sides expire.
+/// Each target is probed within this many rounds, before the reports on both sides expire.
 const MAX_ROUNDS: u32 = 4;
 
-/// The turns of the targets.
+/// When each target is probed.
 #[derive(Debug, Default)]
 pub(super) struct ProbeSchedule {
-    turns: VecMap<String, ProbeTurn>,
+    next_probes: VecMap<String, NextProbe>,
     /// Whether the next round probes all targets.
     is_full_round_due: bool,
     last_probe_at: Instant,
 }
 
 #[derive(Debug, Default)]
-struct ProbeTurn {
+struct NextProbe {
     scheduled_at: Instant,
     due_at: Instant,
 }
@@ -38,7 +38,7 @@ pub(super) struct ProbePace {
     pub nodes: usize,
     /// The targets that are probed in every round.
     pub urgent: VecSet<String>,
-    /// The earliest time at which a target that is probed now has its next turn.
+    /// The earliest time at which a target that is probed now is due again.
     pub retry_at: Instant,
     /// A random number, so that the nodes do not all probe the same target in one round.
     pub offset: u64,
@@ -51,33 +51,33 @@ impl ProbeSchedule {
 
     /// Makes `target` due now.
     pub(super) fn make_due(&mut self, target: String) {
-        self.turns.insert(target, ProbeTurn::default());
+        self.next_probes.insert(target, NextProbe::default());
     }
 
-    /// Returns the targets whose turn has come, and schedules their next turns.
+    /// Returns the targets that are due, and schedules their next probes.
     pub(super) fn take_due(
         &mut self,
         now: Instant,
         mut targets: ProbeTargets,
         pace: &ProbePace,
     ) -> ProbeTargets {
-        self.turns.retain(|target, turn| targets.contains_key(target) || now < turn.due_at);
+        self.next_probes.retain(|target, next| targets.contains_key(target) || now < next.due_at);
         let is_full_round = std::mem::take(&mut self.is_full_round_due);
         let rounds = u32::try_from(pace.nodes / NODES_PER_ROUND).unwrap_or(MAX_ROUNDS);
         let rounds = rounds.clamp(1, MAX_ROUNDS);
         let mut slot = u32::try_from(pace.offset % u64::from(rounds)).expect("it is below a u32");
         targets.retain(|target, _| {
             slot = (slot + 1) % rounds;
-            let first = || ProbeTurn { scheduled_at: now, due_at: now.after(pace.round * slot) };
-            let turn = self.turns.get_or_insert_with(target.clone(), first);
+            let first = || NextProbe { scheduled_at: now, due_at: now.after(pace.round * slot) };
+            let next = self.next_probes.get_or_insert_with(target.clone(), first);
             let is_early = is_full_round
-                || (pace.urgent.contains(target) && now.since(turn.scheduled_at) >= pace.round);
-            if now < turn.due_at && !is_early {
+                || (pace.urgent.contains(target) && now.since(next.scheduled_at) >= pace.round);
+            if now < next.due_at && !is_early {
                 return false;
             }
-            // Targets that are probed together out of turn are spread over the rounds again.
+            // Targets that are probed early and together are spread over the rounds again.
             let pause = pace.round * if is_early { slot + 1 } else { rounds };
-            *turn = ProbeTurn { scheduled_at: now, due_at: now.after(pause).max(pace.retry_at) };
+            *next = NextProbe { scheduled_at: now, due_at: now.after(pause).max(pace.retry_at) };
             self.last_probe_at = now;
             true
         });
@@ -91,7 +91,7 @@ impl ProbeSchedule {
         targets: ProbeTargets,
         pause: Duration,
     ) -> ProbeTargets {
-        self.turns.clear();
+        self.next_probes.clear();
         if now.since(self.last_probe_at) < pause {
             return ProbeTargets::new();
         }

@@ -30,7 +30,9 @@ use crate::cluster::io::Response;
 use crate::cluster::replication::context::Context;
 use crate::error::Error;
 use crate::requests::{PendingWrites, WriteOwner};
-use crate::state_machine::{Announcement, Candidacy, Command, CommandResponse, Rejection};
+use crate::state_machine::{
+    Announcement, Candidacy, Command, CommandResponse, EncodedCommand, Rejection,
+};
 
 /// For how long a member reports a rejection that it has ignored.
 const DISPUTE_MEMORY: Duration = Duration::from_secs(300);
@@ -242,7 +244,8 @@ impl Admission {
             formats: settings.agreed_formats,
             candidacy: Candidacy { zone, never_votes, stop_stage, priority },
         }));
-        self.is_announcing = writes.push_internal(cx, WriteOwner::Announcement, command.encode());
+        self.is_announcing =
+            writes.push_internal(cx, WriteOwner::Announcement, EncodedCommand::new(&command));
     }
 
     pub fn on_announced(&mut self, cx: &mut Context, response: &Response) {

@@ -20,7 +20,8 @@ use crate::cluster::replication::peers::TrialRoute;
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{
-    Command, CommandResponse, MemberChange, MemberRejection, PendingChange, StateMachine,
+    Command, CommandResponse, EncodedCommand, MemberChange, MemberRejection, PendingChange,
+    StateMachine,
 };
 
 /// The leader's work on the pending change.
@@ -78,7 +79,8 @@ impl ChangeCoordinator {
         if self.is_requesting || cx.now < self.retry_at {
             return;
         }
-        self.is_requesting = writes.push_internal(cx, WriteOwner::MemberChange, command.encode());
+        self.is_requesting =
+            writes.push_internal(cx, WriteOwner::MemberChange, EncodedCommand::new(command));
         if let Command::ChangeMembers(change) = command
             && self.is_requesting
         {

@@ -33,7 +33,7 @@ use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
 use crate::requests::{LeaseAgent, ManagedLease, PendingWrites, WriteOwner};
 use crate::requests::{check_response_size, response_lost};
 use crate::state_machine::{
-    AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
+    AppliedEntry, ClientWrite, CommandResponse, Effect, KEYS_PER_CHANGE, StateMachine, put_key_hint,
 };
 
 /// Converts copied bytes into an iteration's work budget: copying this many bytes of a value or a
@@ -127,7 +127,7 @@ impl ApplyQueue {
         if self.prefetched == 0 {
             self.prefetched = self.committed.len().min(PREFETCH_KEYS);
             let next = self.committed.range(..self.prefetched);
-            mvcc.prefetch(next.filter_map(|(entry, _)| Command::encoded_put_key(&entry.data)));
+            mvcc.prefetch(next.filter_map(|(entry, _)| put_key_hint(&entry.data)));
         }
         self.prefetched -= 1;
         self.committed.pop_front()
@@ -208,18 +208,22 @@ impl<'a> ApplyHandler<'a> {
         let mut applied = self.machine.apply(entry)?;
         let copied = usize::try_from(self.machine.mvcc().written_value_bytes() - value_bytes);
         self.apply_queue.examined +=
-            self.machine.examined_keys() + copied.unwrap_or(usize::MAX) / COPIED_BYTES_PER_KEY;
+            applied.examined_keys + copied.unwrap_or(usize::MAX) / COPIED_BYTES_PER_KEY;
+
+        if !applied.effects.is_empty() {
+            self.cx.push(Output::Applied(std::mem::take(&mut applied.effects)));
+        }
 
         let has_changed_members = applied.response == CommandResponse::Announced
             || self.machine.members().version() != version;
         self.on_response(entry.term, previous, &applied.response);
         let incomplete = self.exchange_client_response(entry, &mut applied);
 
+        let starts_state_check = applied.starts_state_check;
         let has_ended_restored_command =
             self.apply_queue.is_command_restored && self.machine.unfinished_since().is_none();
         let completed =
             if has_ended_restored_command { None } else { self.take_own_write(applied) };
-        let starts_state_check = Command::encoded_checks_state(&entry.data);
         Ok(ApplyOutcome {
             has_changed_members,
             completed,
@@ -263,7 +267,9 @@ impl<'a> ApplyHandler<'a> {
         entry: &Entry,
         applied: &mut AppliedEntry,
     ) -> Option<ClientWrite> {
-        let AppliedEntry { origin, client: Some(write), response } = applied else { return None };
+        let AppliedEntry { origin, client: Some(write), response, .. } = applied else {
+            return None;
+        };
         let copied = self.client_responses.on_applied(self.cx.now, entry.index, write, response);
         self.apply_queue.examined += copied / COPIED_BYTES_PER_KEY;
         if matches!(response, CommandResponse::Repeated(_))
@@ -335,6 +341,7 @@ impl<'a> ApplyHandler<'a> {
         self.cx.counters.installed_snapshots += 1;
         let old = Box::new(self.machine.replace(machine));
         self.cx.push(Output::DropState(old));
+        self.cx.push(Output::Applied(vec![Effect::StateReplaced]));
     }
 
     /// Removes and returns the pending writes that have a recorded response in the state machine.

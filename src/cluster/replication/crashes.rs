@@ -27,7 +27,7 @@ use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::requests::{PendingWrites, WriteOwner};
-use crate::state_machine::{Command, LeaseProcess, Membership, StateMachine};
+use crate::state_machine::{Command, EncodedCommand, LeaseProcess, Membership, StateMachine};
 
 /// The message in which a voter (the witness) tells the other voters that `member` has crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,7 +183,7 @@ impl<'a> CrashHandler<'a> {
             let command = Command::ProcessGone { process, link: 0, grace: 0 };
             // The write is dropped if too many writes are pending. The next crash reports then
             // cause another attempt.
-            self.writes.push_internal(self.cx, WriteOwner::Internal, command.encode());
+            self.writes.push_internal(self.cx, WriteOwner::Internal, EncodedCommand::new(&command));
             let peer = member.name.clone();
             self.cx.report(move |cluster, member| {
                 tracing::info!(%cluster, member, peer, "a member has crashed: ending its sessions");

@@ -52,7 +52,7 @@ use crate::base::time::{Instant, nanos};
 use crate::mvcc::watch::WatchHub;
 use crate::mvcc::{GcLimits, Mvcc};
 use crate::requests::{PendingWrites, WriteOwner};
-use crate::state_machine::{Command, StateMachine};
+use crate::state_machine::{Command, EncodedCommand, StateMachine};
 
 /// How often to check whether a compaction is due. A short retention time shortens the interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -303,8 +303,11 @@ impl Retention {
         };
         let Some(revision) = self.next_compaction(stats, may_propose) else { return };
         // If there are too many pending writes, the next check tries again.
-        let is_queued =
-            writes.push_internal(cx, WriteOwner::Internal, Command::Compact { revision }.encode());
+        let is_queued = writes.push_internal(
+            cx,
+            WriteOwner::Internal,
+            EncodedCommand::new(&Command::Compact { revision }),
+        );
         if is_queued {
             log_event(move || tracing::debug!(%revision, "proposed an automatic compaction"));
             self.proposed = Some(ProposedCompaction {

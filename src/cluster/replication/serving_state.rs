@@ -17,8 +17,8 @@ use crate::cluster::consensus::Ticket;
 use crate::cluster::io::{DiskInput, Output, ReplicaInput, RequestInput, Response, SnapshotInput};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchHub;
-use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
-use crate::state_machine::StateMachine;
+use crate::requests::{HashResult, LeaseAgent, PendingWrites, WriteOwner};
+use crate::state_machine::{Effect, StateMachine};
 
 /// The part of a node that exists with and without a [`RaftReplica`](super::RaftReplica).
 pub struct ServingState {
@@ -62,8 +62,8 @@ impl ServingState {
     pub fn handle_request(&mut self, request: RequestInput) {
         let Self { cx, machine, writes, leases, .. } = self;
         match request {
-            RequestInput::Write { request_id, payload, deadline } => {
-                accept_write(self, request_id, payload, deadline);
+            RequestInput::Write { request_id, command, deadline } => {
+                accept_write(self, request_id, command, deadline);
             }
             RequestInput::Values { request_id, missing, deadline } => {
                 ValueHandler::new(self).read_values(request_id, missing, deadline);
@@ -76,14 +76,14 @@ impl ServingState {
             }
             RequestInput::Pin { request_id } => {
                 let history = Box::new(self.machine.mvcc().pin_history());
-                cx.respond(request_id, Response::Pinned(history));
+                cx.respond(request_id, Response::Hash(HashResult::Pinned(history)));
             }
             RequestInput::Inspect { request_id } => cx.respond(request_id, Response::Done),
             RequestInput::KeepAlive { request_id, lease, deadline } => {
                 leases.keep_alive(cx, request_id, lease, deadline);
             }
             RequestInput::OpenLease { request_id, opening, deadline } => {
-                leases.open(cx, writes, request_id, opening, deadline);
+                leases.open(cx, writes, request_id, *opening, deadline);
             }
             RequestInput::BeginStop { request_id } => {
                 cx.is_stopping = true;
@@ -223,6 +223,7 @@ impl ServingState {
         let goes_back = machine.mvcc().revision() < self.machine.mvcc().revision();
         self.cx.counters.installed_snapshots += 1;
         self.cx.push(Output::DropState(Box::new(self.machine.replace(machine))));
+        self.cx.push(Output::Applied(vec![Effect::StateReplaced]));
         self.machine.publish();
         self.retention = Retention::new(self.cx.settings.retention);
         // The fence ensures that a new watcher is either counted below, or sees the new state.

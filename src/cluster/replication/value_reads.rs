@@ -13,8 +13,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::{Bytes, BytesMut};
-
 use super::ServingState;
 use super::client_responses::ClientResponses;
 use super::context::Context;
@@ -28,7 +26,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValues, MissingValues, Position};
 use crate::requests::{AgentContext, PendingWrites};
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, ClientWrite, CommandResponse, StateMachine, StubSearch, decode_request,
+    ClientWrite, CommandResponse, EncodedCommand, StateMachine, StubSearch,
 };
 
 /// The maximum number of disk reads that run at the same time. One of these slots is reserved for
@@ -85,7 +83,7 @@ enum ValueWaiter {
     KeptResponse(ClientWrite),
     UnloggedWrite {
         request_id: RequestId,
-        payload: BytesMut,
+        command: EncodedCommand,
         search: StubSearch,
     },
 }
@@ -302,19 +300,11 @@ impl<'a> ValueHandler<'a> {
         self.values.add(self.cx, waiter, deadline, read)
     }
 
-    /// Reads the existing values that a caller's new write may need, and then queues the write.
-    pub fn prepare_write(&mut self, request_id: RequestId, payload: BytesMut, deadline: Instant) {
-        let body = Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
-        let ranges =
-            decode_request(body).map(|(command, _)| command.needed_values()).unwrap_or_default();
-        self.check_write(request_id, payload, StubSearch::new(ranges), deadline);
-    }
-
     /// Reads the next values that a write may need. Queues the write when no value is left to read.
-    fn check_write(
+    pub fn check_write(
         &mut self,
         request_id: RequestId,
-        mut payload: BytesMut,
+        mut command: EncodedCommand,
         mut search: StubSearch,
         deadline: Instant,
     ) {
@@ -322,11 +312,11 @@ impl<'a> ValueHandler<'a> {
         // If the search for stubs is incomplete, start a read even if the search has found no stub
         // so far. This lets other work run before the search continues.
         if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
-            EntryPages::detach(&mut payload);
-            let waiter = ValueWaiter::UnloggedWrite { request_id, payload, search };
+            EntryPages::detach(&mut command.payload);
+            let waiter = ValueWaiter::UnloggedWrite { request_id, command, search };
             self.add_read(waiter, Some(deadline), Response::Values(stubs));
         } else {
-            queue_write(self.cx, self.writes, request_id, payload, deadline);
+            queue_write(self.cx, self.writes, request_id, command, deadline);
         }
     }
 
@@ -396,8 +386,8 @@ impl<'a> ValueHandler<'a> {
             (ValueWaiter::KeptResponse(_), ..) => {
                 unreachable!("a read keeps the kind of its response")
             }
-            (ValueWaiter::UnloggedWrite { request_id, payload, search }, ..) => {
-                self.check_write(request_id, payload, search, deadline.expect("a write has one"));
+            (ValueWaiter::UnloggedWrite { request_id, command, search }, ..) => {
+                self.check_write(request_id, command, search, deadline.expect("a write has one"));
             }
         }
         None

@@ -9,7 +9,7 @@
 //! response from the leader would arrive one network transfer earlier. But the leader would need a
 //! table of remote callers, and there would be two code paths for responses.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::RaftReplica;
 use super::ServingState;
@@ -29,7 +29,8 @@ use crate::mvcc::Position;
 use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
 use crate::state_machine::queue::{VALUE_LOST, VALUE_TOO_LARGE};
 use crate::state_machine::{
-    Command, CommandResponse, StateMachine, decode_command, encoded_format, encoded_is_from,
+    AllowedSender, Command, CommandPurpose, CommandResponse, EncodedCommand, StateMachine,
+    StubSearch, decode_command, decode_entry, header_format, header_origin,
 };
 
 /// The size of the largest entry that any member may propose, in bytes.
@@ -54,13 +55,21 @@ const MAX_FORWARD_BYTES: usize = 32 << 10;
 pub fn accept_write(
     serving: &mut ServingState,
     request_id: RequestId,
-    payload: BytesMut,
+    command: EncodedCommand,
     deadline: Instant,
 ) {
-    if serving.machine.mvcc().may_have_stubs() && Command::encoded_may_need_values(&payload) {
-        ValueHandler::new(serving).prepare_write(request_id, payload, deadline);
+    if serving.machine.mvcc().may_have_stubs()
+        && let needed = command.workload.needed_values()
+        && !needed.is_empty()
+    {
+        ValueHandler::new(serving).check_write(
+            request_id,
+            command,
+            StubSearch::new(needed),
+            deadline,
+        );
     } else {
-        queue_write(&mut serving.cx, &mut serving.writes, request_id, payload, deadline);
+        queue_write(&mut serving.cx, &mut serving.writes, request_id, command, deadline);
     }
 }
 
@@ -69,10 +78,10 @@ pub fn queue_write(
     cx: &mut Context,
     writes: &mut PendingWrites,
     request_id: RequestId,
-    payload: BytesMut,
+    command: EncodedCommand,
     deadline: Instant,
 ) {
-    if let Err(error) = writes.push(cx, WriteOwner::Caller(request_id), payload, deadline) {
+    if let Err(error) = writes.push(cx, WriteOwner::Caller(request_id), command, deadline) {
         cx.respond(request_id, Response::Failed(error));
     }
 }
@@ -82,8 +91,9 @@ pub fn note_logged_writes(cx: &Context, writes: &mut PendingWrites, entries: &[E
     if cx.is_leader() || writes.len() == 0 {
         return;
     }
-    for entry in entries.iter().filter(|entry| encoded_is_from(&entry.data, cx.identity.node)) {
-        writes.on_logged(cx.now, &entry.data);
+    let origins = entries.iter().filter_map(|entry| header_origin(&entry.data));
+    for origin in origins.filter(|origin| origin.node == cx.identity.node) {
+        writes.on_logged(cx.now, &origin);
     }
 }
 
@@ -121,7 +131,11 @@ pub fn return_claimed_jobs(
             DeliveryFailure::Unreadable { .. } => job.postponement(cx.settings.election, &view),
         };
         if let Some(command) = command {
-            writes.push_internal(cx, WriteOwner::Internal, Command::Job(command).encode());
+            writes.push_internal(
+                cx,
+                WriteOwner::Internal,
+                EncodedCommand::new(&Command::Job(command)),
+            );
         }
     }
 }
@@ -210,22 +224,22 @@ impl<'a> WriteHandler<'a> {
         }
         let room = self.disk.majority_room(self.cx);
         for payload in writes {
-            let valid = decode_command(payload.clone()).ok().filter(|(origin, command)| {
+            let valid = decode_entry(payload.clone()).ok().filter(|(origin, decoded)| {
                 payload.len() <= MAX_ENTRY_BYTES
                     && origin.node == envelope.from
                     && origin.incarnation == envelope.from_incarnation
-                    && !command.is_from_leader()
+                    && decoded.properties.sender != AllowedSender::Leader
             });
             match valid {
                 // Ignore a write that is encoded in a newer format than this leader uses. The
                 // sender has applied the format upgrade before the leader, and will send the write
                 // again.
-                Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
+                Some(_) if header_format(&payload) > Some(self.cx.format) => {}
                 // Ignore a write for which the majority has no disk space. This leader reports the
                 // full disks to all members, so the sender will repeat the write or fail it.
-                Some((_, command)) if !room.allows(&command, self.machine) => {}
-                Some((_, command)) => {
-                    self.proposals.forwarded.reads_clock |= command.reads_clock();
+                Some((_, decoded)) if !room.allows(&decoded.command, self.machine) => {}
+                Some((_, decoded)) => {
+                    self.proposals.forwarded.reads_clock |= decoded.properties.reads_clock();
                     self.proposals.forwarded.payloads.push(payload);
                 }
                 None => self.cx.counters.dropped.malformed += 1,
@@ -311,7 +325,8 @@ impl<'a> WriteHandler<'a> {
         let own = self.next_batch(MAX_PROPOSAL_BYTES);
         let ForwardedWrites { payloads: mut batch, reads_clock } =
             std::mem::take(&mut self.proposals.forwarded);
-        let reads_clock = reads_clock || own.iter().any(Command::encoded_reads_clock);
+        let reads_clock =
+            reads_clock || self.writes.last_batch().any(|write| write.properties.reads_clock());
         batch.extend(own);
 
         let proposal = self.propose(batch, reads_clock);
@@ -362,7 +377,7 @@ fn fits_into(room: DiskRoom, payload: &Bytes, machine: &StateMachine) -> bool {
 /// Returns whether `write` must wait until a newly bootstrapped cluster accepts requests.
 fn waits_until_open(write: &PendingWrite) -> bool {
     matches!(write.owner, WriteOwner::Caller(_) | WriteOwner::Lease(_))
-        && !Command::encoded_changes_members(&write.payload)
+        && write.properties.purpose != CommandPurpose::MemberChange
 }
 
 #[cfg(test)]
@@ -395,7 +410,7 @@ mod tests {
             (WriteOwner::Caller(RequestId(1)), &change),
             (WriteOwner::Announcement, &compact),
         ] {
-            writes.push(&mut cx, owner, command.encode(), Instant::default()).unwrap();
+            writes.push(&mut cx, owner, EncodedCommand::new(command), Instant::default()).unwrap();
         }
         assert_eq!(Vec::from_iter(writes.iter().map(waits_until_open)), [true, false, false]);
     }

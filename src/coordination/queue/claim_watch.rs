@@ -20,7 +20,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
 use crate::error::{ErrorKind, Result};
-use crate::requests::{Lookup, Request};
+use crate::requests::wait;
 use crate::state_machine::lease::LeaseFilter;
 
 /// The pause after a read, for each key that it has returned. This limits the traffic of a large
@@ -110,7 +110,7 @@ impl WatchedClaims {
             let after = self.next_revision(None).await;
             let ended = async {
                 let filter = LeaseFilter::default();
-                let request = Request::lookup(Lookup::AwaitClaimEnd { lease, filter, after });
+                let request = wait::ClaimEnd { lease, filter, after };
                 store.start(request, Duration::MAX)?.await
             };
             // The request does not cover a claim with an earlier token, so replace it for one.

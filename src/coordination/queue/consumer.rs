@@ -13,15 +13,13 @@ use super::claim_watch::ClaimWatch;
 use super::failure_log::FailureLog;
 use super::job::{ClaimOwner, HeldClaim, Job};
 use super::{Queue, metadata, millis};
-use crate::api::call::{
-    CallContext, FromResponse, MethodCall, PlainMethod, on_response, unexpected_response,
-};
+use crate::api::call::{CallContext, PlainCall, faulty_response, on_response};
 use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::error::{Result, WriteOutcome};
-use crate::requests::{Lookup, Request, Response};
+use crate::requests::{ResponseValue, wait};
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck, SlotOffer};
 use crate::state_machine::{Command, CommandResponse};
 
@@ -103,10 +101,8 @@ impl Consumer {
 
     /// Waits until it is this consumer's turn to claim a ready job.
     pub(super) async fn wait_for_job(&self) -> Result<()> {
-        let wait =
-            Request::lookup(Lookup::AwaitJob(self.template.queue.clone(), self.template.lease));
-        self.context.store.start(wait, Duration::MAX)?.await?;
-        Ok(())
+        let request = wait::Job { queue: self.template.queue.clone(), lease: self.template.lease };
+        self.context.store.start(request, Duration::MAX)?.await
     }
 
     /// Acknowledges `acks`, and claims up to `max_jobs` of the jobs that are ready now.
@@ -144,19 +140,15 @@ impl Consumer {
     pub(super) async fn wait_for_hand_over(&self, after: Revision) -> Result<ReceivedHandOver> {
         let ClaimCommand { ref queue, lease, .. } = self.template;
         loop {
-            let wait = Lookup::AwaitHandOver { queue: queue.clone(), lease, after };
-            match self.context.store.start(Request::lookup(wait), Duration::MAX)?.await? {
-                // A copy of the request from an earlier link has replaced this one.
-                Response::Done => {}
-                Response::Handed(handed) => {
-                    return Ok(ReceivedHandOver {
-                        revision: handed.revision,
-                        capacity: handed.capacity,
-                        jobs: self.hold(handed.jobs)?,
-                        has_unread: handed.has_unread,
-                    });
-                }
-                _ => return Err(unexpected_response()),
+            let request = wait::HandOver { queue: queue.clone(), lease, after };
+            // `None` means that a copy of the request from an earlier link has replaced this one.
+            if let Some(handed) = self.context.store.start(request, Duration::MAX)?.await? {
+                return Ok(ReceivedHandOver {
+                    revision: handed.revision,
+                    capacity: handed.capacity,
+                    jobs: self.hold(handed.jobs)?,
+                    has_unread: handed.has_unread,
+                });
             }
         }
     }
@@ -195,7 +187,7 @@ impl Consumer {
         };
         let ClaimResponse { acks, jobs: claimed_jobs, ready } = *response;
         if claimed_jobs.len() > max_jobs {
-            return Err(unexpected_response());
+            return Err(faulty_response("more jobs than the claim has asked for"));
         }
         Ok(ReceivedBatch { acks, jobs: self.hold(claimed_jobs)?, ready })
     }
@@ -238,7 +230,7 @@ impl ReceivedJob {
 /// The write that claims jobs. Dropping this value releases them, unless the caller has cleared
 /// `unclaim`.
 struct PendingClaim {
-    call: MethodCall<PlainMethod<CommandResponse, true>>,
+    call: PlainCall<CommandResponse>,
     /// The command that releases the claim, or `None` if there is no claim to release.
     unclaim: Option<Command>,
     /// Whether the response has arrived, and contains a job.
@@ -248,8 +240,7 @@ struct PendingClaim {
 impl PendingClaim {
     fn new(store: &Store, command: ClaimCommand) -> Result<Self> {
         let unclaim = (command.max_jobs > 0).then(|| Command::Job(command.unclaim()));
-        let payload = encode_command(store, &Command::Claim(command))?;
-        let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
+        let call = PlainCall::plain(store, encode_command(store, &Command::Claim(command))?);
         Ok(Self { call, unclaim, has_claimed: false })
     }
 

@@ -368,8 +368,6 @@ impl Method for EnqueueMethod {
     type BackendResponse = CommandResponse;
     type Response = EnqueueResponse;
 
-    const IS_WRITE: bool = true;
-
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         context.write(&Command::Job(self.command()?))
     }

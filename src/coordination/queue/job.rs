@@ -12,7 +12,7 @@ use super::claim_watch::ClaimWatch;
 use super::failure_log::FailureLog;
 use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
-use crate::api::call::{BackgroundTask, Call, CallContext, Notice, impl_call, unexpected_response};
+use crate::api::call::{BackgroundTask, Call, CallContext, Notice, faulty_response, impl_call};
 use crate::api::{
     Compare, EndCause, Fence, IntoBytes, IntoOps, KeyDeparture, Op, SessionRef, Store, Txn,
     TxnResponse, decode_text,
@@ -338,7 +338,8 @@ impl HeldClaim {
         claimed: &ClaimedJob,
         worker: Option<Arc<ClaimOwner>>,
     ) -> Result<Self> {
-        let (job, _) = JobKey::parse(claimed.value.key()).ok_or_else(unexpected_response)?;
+        let (job, _) = JobKey::parse(claimed.value.key())
+            .ok_or_else(|| faulty_response("a job with a malformed key"))?;
         // The key, the directory and the id share one allocation.
         let full_key = job.shared(JobPart::State(JobState::Claimed));
         let key = store.scope().strip_key(&full_key);

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::{Queue, metadata};
-use crate::api::call::{Call, CallContext, LazyCall, impl_call, unexpected_response};
+use crate::api::call::{Call, CallContext, LazyCall, faulty_response, impl_call};
 use crate::api::{KeyRange, KeyValue, Op, client_names};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::time::whole_millis;
 use crate::base::wall_clock::since_epoch;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Lookup, Request};
+use crate::requests::read;
 use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState, StartRecord};
 
 const DEFAULT_LIMIT: usize = 100;
@@ -360,7 +360,7 @@ impl QueueReader {
         records: Vec<KeyValue>,
         revision: Revision,
     ) -> Result<Vec<JobInfo>> {
-        let now: u64 = self.context.submit(Request::lookup(Lookup::Clock)).await?;
+        let now = self.context.submit(read::Clock).await?;
         let mut jobs = Vec::with_capacity(records.len());
         for batch in records.chunks(self.context.store.max_concurrent_reads()) {
             let described = batch.iter().map(|kv| self.describe_one(kv, revision, now));
@@ -375,7 +375,7 @@ impl QueueReader {
 
     async fn describe_one(&self, kv: &KeyValue, revision: Revision, now: u64) -> Result<JobInfo> {
         let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else {
-            return Err(unexpected_response());
+            return Err(faulty_response("a malformed page of jobs"));
         };
         let record = JobRecord::of(kv);
         let mut last_error = None;

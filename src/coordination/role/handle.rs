@@ -178,6 +178,25 @@ pub(super) struct HeldRole {
     pub(super) log: RoleLog,
 }
 
+/// How far the current tenure has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TenureStage {
+    Waiting,
+    /// The role was gained. It may have been lost since.
+    Gained,
+    /// The work has given up its role, and can run again.
+    Resigned,
+    /// The work has released its lock, which may have committed writes.
+    Released,
+}
+
+impl TenureStage {
+    /// Returns whether the work has given up its role, and so blocks no other process.
+    pub(super) fn is_given_up(self) -> bool {
+        matches!(self, Self::Resigned | Self::Released)
+    }
+}
+
 impl HeldRole {
     fn token(&self) -> Option<Revision> {
         self.entry.as_ref().map(|entry| entry.token())
@@ -262,19 +281,14 @@ impl RoleControl {
         self.state.lock().options
     }
 
-    pub(super) fn has_gained(&self) -> bool {
-        self.state.lock().held.is_some()
-    }
-
-    /// Returns whether the work has released the role, and so no longer needs its session.
-    pub(super) fn has_work_released(&self) -> bool {
-        self.state.lock().held.as_ref().is_some_and(HeldRole::is_released)
-    }
-
-    /// Returns whether the work has released the role in a way that may have committed its result.
-    pub(super) fn has_work_finished(&self) -> bool {
-        let entry = self.state.lock().held.as_ref().and_then(|held| held.entry.clone());
-        entry.is_some_and(|entry| matches!(entry.end_cause(), Some(EndCause::Released)))
+    pub(super) fn stage(&self) -> TenureStage {
+        let state = self.state.lock();
+        let Some(held) = &state.held else { return TenureStage::Waiting };
+        match held.entry.as_ref().and_then(|entry| entry.end_cause()) {
+            Some(EndCause::Released) => TenureStage::Released,
+            Some(EndCause::Resigned) => TenureStage::Resigned,
+            _ => TenureStage::Gained,
+        }
     }
 
     /// Returns the status, and the role if it is held.

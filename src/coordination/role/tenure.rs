@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
 
-use super::handle::{EndOnDrop, HeldRole, RoleControl};
+use super::handle::{EndOnDrop, HeldRole, RoleControl, TenureStage};
 use super::watchdog::{ProgressPromise, Watchdog, suspend_after_loss};
 use super::{Contained, OnFailure, OuterStop, OverdueAction, RoleLog, RoleOptions, WorkFailure};
 use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, contact_lost, has_lost_contact, is_fatal, pause};
 use crate::api::{Session, SessionRef, StopCause, StopSignal, StopSource, Store, run_unless};
-use crate::base::time::timeouts;
+use crate::base::time::{Instant, timeouts};
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -84,7 +84,7 @@ impl Tenure {
     /// Asks the work to stop if the session is about to expire, until the result is dropped.
     pub(in crate::coordination) fn stop_before_expiry(&self) -> BackgroundTask {
         let control = Arc::clone(&self.control);
-        let needs_session = move || !control.has_work_released();
+        let needs_session = move || !control.stage().is_given_up();
         self.stop.before_expiry(&self.control.store, &self.session_ref, needs_session)
     }
 
@@ -118,7 +118,7 @@ impl Tenure {
         let grace = self.grace;
         async move {
             stop.grace_started().await;
-            if control.has_gained() {
+            if control.stage() != TenureStage::Waiting {
                 wait_out_grace(&control, grace).await;
             }
         }
@@ -148,7 +148,7 @@ fn wait_out_grace(control: &RoleControl, grace: Duration) -> BoxFuture<'_, ()> {
 /// Waits while the work has released its role. Fails if the backend ends.
 async fn wait_while_released(control: &RoleControl) -> Result<()> {
     // Check repeatedly, because a pending release can still find that the role was lost.
-    while control.has_work_released() {
+    while control.stage().is_given_up() {
         pause(&control.store, RELEASE_CHECK_PAUSE).await?;
     }
     Ok(())
@@ -166,17 +166,43 @@ enum LastRun {
 }
 
 impl LastRun {
-    /// Returns why the tenure that is ending is the last one, even without a stop of the loop.
-    fn of(control: &RoleControl) -> Option<Self> {
+    /// Returns why a tenure that ends in `stage` is the last one, even without a stop of the loop.
+    fn of(stage: TenureStage, control: &RoleControl) -> Option<Self> {
         let is_last_for_outer = || {
             control.options().outer_stop == OuterStop::AllowsLastRun
-                && control.has_gained()
                 && control.store.is_work_stopping()
         };
-        if is_last_for_outer() {
-            Some(Self::OuterStop)
-        } else {
-            control.has_work_finished().then_some(Self::Released)
+        match stage {
+            TenureStage::Waiting => None,
+            _ if is_last_for_outer() => Some(Self::OuterStop),
+            TenureStage::Released => Some(Self::Released),
+            TenureStage::Gained | TenureStage::Resigned => None,
+        }
+    }
+}
+
+/// What the end of a tenure means for the next one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EndKind {
+    /// The work has finished, so no tenure follows.
+    Finished,
+    /// The work was stopped, or the role was never gained.
+    Clean,
+    /// The work has returned an error while it had its role. An outage can be the cause.
+    WorkError,
+    /// The role was gained, and the tenure has failed in another way.
+    Failure,
+}
+
+impl EndKind {
+    fn of<T, E>(end: &TenureEnd<T, E>, stage: TenureStage) -> Self {
+        match (end, stage) {
+            (TenureEnd::Finished(_), _) => Self::Finished,
+            (TenureEnd::Stopped(..), _) | (_, TenureStage::Waiting) => Self::Clean,
+            (TenureEnd::Failed(TenureError::Work(WorkFailure::Error(_))), TenureStage::Gained) => {
+                Self::WorkError
+            }
+            (TenureEnd::Failed(_), _) => Self::Failure,
         }
     }
 }
@@ -230,30 +256,38 @@ where
                 supervise(tenure, &mut serve).await
             }
         };
-        let has_session = opened.as_ref().is_ok_and(|session| !session.is_lost());
-        let has_lost_role = control.has_gained() && matches!(end, TenureEnd::Failed(_));
-        let has_released = control.has_work_released();
-        // Looking at an outer stop counts as seeing it, which would make the outer work run again.
-        let is_finished = matches!(end, TenureEnd::Finished(_));
-        let last_run = if is_finished { None } else { LastRun::of(control) };
+        let stage = control.stage();
+        let end_kind = EndKind::of(&end, stage);
+        let last_run = match end_kind {
+            // Looking at an outer stop counts as seeing it, so the outer work would run again.
+            EndKind::Finished => None,
+            _ => LastRun::of(stage, control),
+        };
+        let rejoin_at = match &opened {
+            Ok(session) if !session.is_lost() => None,
+            _ => options.bridges_losses.then(|| rejoin_time(&store, started_at)),
+        };
         let held_for = control.end_role(&end.reason());
 
-        let mut on_failure = options.on_failure.unwrap_or(options.default_on_failure);
-        let has_error = matches!(end, TenureEnd::Failed(TenureError::Work(WorkFailure::Error(_))));
-        // The requests of the work fail during an outage, which must not end all loops. But a
-        // release may have committed writes, which another run would repeat.
-        let may_repeat = has_error && !has_released;
-        if may_repeat && on_failure == OnFailure::End && has_lost_contact(&store).await {
-            on_failure = OnFailure::Retry;
-        }
+        let on_failure = match (end_kind, options.on_failure.unwrap_or(options.default_on_failure))
+        {
+            // The requests of the work fail during an outage, which must not end all loops. But a
+            // release may have committed writes, which another run would repeat.
+            (EndKind::WorkError, OnFailure::End) if has_lost_contact(&store).await => {
+                OnFailure::Retry
+            }
+            (_, chosen) => chosen,
+        };
         // Decide first, so that the status shows an error while the session is still closing.
         let next = decide_after(end, on_failure, last_run, control, &log, &mut retry);
-        if let Ok(session) = opened {
-            if options.bridges_losses && has_lost_role && next.is_continue() {
+        match (opened, end_kind) {
+            (Ok(session), EndKind::WorkError | EndKind::Failure)
+                if options.bridges_losses && next.is_continue() =>
+            {
                 session.orphan();
-            } else {
-                release(&store, session).await;
             }
+            (Ok(session), _) => release(&store, session).await,
+            (Err(_), _) => {}
         }
         match next {
             ControlFlow::Continue(()) => {}
@@ -262,18 +296,24 @@ where
             ControlFlow::Break(Err(WorkFailure::Panic(panic))) => resume_unwind(panic),
         }
 
-        let span = if options.bridges_losses && !has_session {
-            // The interval counts from the start of the attempt. So during an outage, a request is
-            // always waiting for the quorum, and only immediate errors cause a pause.
-            retry.reset_pause();
-            let interval = timeouts::REJOIN.of(store.backend_limits().election_timeout);
-            started_at.after(interval).since(store.now())
-        } else {
-            retry.next_pause(held_for)
+        let span = match rejoin_at {
+            Some(at) => {
+                retry.reset_pause();
+                at.since(store.now())
+            }
+            None => retry.next_pause(held_for),
         };
         pause_unless_stopped(control, span).await?;
     }
     Ok(T::default())
+}
+
+/// Returns when a loop that bridges losses tries again, after a tenure without a session.
+///
+/// The interval counts from the start of the tenure. So during an outage, a request is always
+/// waiting for the quorum, and only immediate errors cause a pause.
+fn rejoin_time(store: &Store, started_at: Instant) -> Instant {
+    started_at.after(timeouts::REJOIN.of(store.backend_limits().election_timeout))
 }
 
 /// Waits between two tenures, unless the loop is asked to stop.
@@ -304,7 +344,9 @@ where
     let cutoff = async {
         overdue.await;
         match options.overdue {
-            OverdueAction::DropTenure if control.has_gained() => log.dropped_work(options.grace),
+            OverdueAction::DropTenure if control.stage() != TenureStage::Waiting => {
+                log.dropped_work(options.grace)
+            }
             OverdueAction::DropTenure => {}
             OverdueAction::AwaitTenure => contact_lost(store).await,
         }

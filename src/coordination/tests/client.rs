@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use futures_util::future::Either;
+
 use crate::Store;
 use crate::api::tests::fake::stepping::{
     all_keys, open_session, poll_once, reserved, responding_node,
@@ -18,8 +20,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSource;
 use crate::mvcc::{KeyRange, LongRead};
 use crate::requests::{
-    Backend, BackendInfo, CallerState, Limits, LocalData, Lookup, Request, Response, Scheduler,
-    Submission, SubmitMode,
+    Backend, BackendInfo, CallerState, ChangeWait, Limits, LocalData, Lookup, ReadRequest, Request,
+    Response, Scheduler, Submission, SubmitMode, TypedRequest, WaitRequest, read,
 };
 
 /// A client of a fake node. Lookups that wait get their responses only from the test.
@@ -74,24 +76,31 @@ impl FakeClient {
 
 impl Backend for FakeClient {
     fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
-        let Request::Lookup(lookup) = &submission.request else {
-            return self.node.submit(submission, mode);
-        };
         let mut state = self.state.lock();
-        let response = match &**lookup {
-            Lookup::Keys { txn, .. } if !state.holds_reads => {
+        let lookup = match &submission.request {
+            Request::Read(ReadRequest::Lookup(lookup)) => Either::Left(&**lookup),
+            Request::Wait(WaitRequest::Change(wait)) => Either::Right(&**wait),
+            _ => {
+                drop(state);
+                return self.node.submit(submission, mode);
+            }
+        };
+        let response = match lookup {
+            Either::Left(Lookup::Keys(read::Keys { txn, .. })) if !state.holds_reads => {
                 state.reads.push(submission.timeout);
                 let read = LongRead::default().step(txn, self.node.reader()?, usize::MAX);
                 read.map(|response| Response::Keys(response.unwrap()))
             }
-            Lookup::Turn(_) | Lookup::AwaitTurn(_) if !state.holds_reads => {
+            Either::Left(Lookup::CurrentTurn(_)) | Either::Right(ChangeWait::NextTurn(_))
+                if !state.holds_reads =>
+            {
                 drop(state);
                 return self.node.submit(submission, mode);
             }
-            Lookup::MemberNames => {
-                Ok(Response::MemberNames([(MEMBER, "a".to_owned())].into_iter().collect()))
+            Either::Left(Lookup::MemberNames(request)) => {
+                Ok(request.respond([(MEMBER, "a".to_owned())].into_iter().collect()))
             }
-            Lookup::ClientNames(_) => Ok(Response::ClientNames(Vec::new())),
+            Either::Left(Lookup::ClientNames(request)) => Ok(request.respond(Vec::new())),
             _ if state.is_overloaded => return Err(Error::new(ErrorKind::Overloaded, "injected")),
             _ => {
                 state.waiting.push(submission);

@@ -19,7 +19,7 @@ use crate::base::codec::{ByteReader, Encode};
 use crate::base::time::Instant;
 use crate::coordination::{GroupValue, HolderOptions, Observed, OnFailure, RoleHandle, RoleLoop};
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, Request, Scheduler};
+use crate::requests::{Backend, Scheduler};
 use crate::{KeyRange, Store};
 
 /// The kinds that end a loop, by name.
@@ -532,9 +532,9 @@ fn a_delayed_write_does_not_replace_the_latest_value_of_a_member() {
         value.set("delayed");
         assert!(settle(&node, &mut join).is_none());
         let held = node.take_held();
-        let Request::Write(payload) = &held[0].request else { panic!("not a write") };
-        let payload = payload.clone();
-        let commit = || drop(store.start(Request::Write(payload.clone()), PAUSE).unwrap());
+        let command = held[0].request.command().unwrap();
+        let command = command.clone();
+        let commit = || drop(store.start(command.clone(), PAUSE).unwrap());
         node.hold(held);
         node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
         node.respond();

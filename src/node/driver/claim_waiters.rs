@@ -48,18 +48,19 @@ impl ClaimWaiters {
         self.woken.extend(watched.take_woken());
     }
 
-    /// Returns the requests that are complete. `ends` is the result of `JobIndex::take_claim_ends`.
-    pub(super) fn end_iteration(
-        &mut self,
-        ends: Option<BTreeMap<LeaseId, Revision>>,
-    ) -> Vec<ResponseSender> {
-        let Some(ends) = ends else { return self.take_all() };
-        for (lease, revision) in ends {
-            if let Some(watched) = self.leases.get_mut(&lease) {
-                watched.last_end = watched.last_end.max(revision);
-                self.woken.extend(watched.take_woken());
-            }
+    pub(super) fn on_end(&mut self, lease: LeaseId, revision: Revision) {
+        if let Some(watched) = self.leases.get_mut(&lease) {
+            watched.last_end = watched.last_end.max(revision);
+            self.woken.extend(watched.take_woken());
         }
+    }
+
+    pub(super) fn on_state_replaced(&mut self) {
+        self.woken = self.take_all();
+    }
+
+    /// Returns the requests that are complete.
+    pub(super) fn end_iteration(&mut self) -> Vec<ResponseSender> {
         std::mem::take(&mut self.woken)
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use slab::Slab;
 
 use crate::base::application_code::contain_panics;
 use crate::base::ids::Revision;
@@ -20,40 +21,38 @@ use crate::cluster::members::{BootstrapRequest, MemberInput};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{MissingValues, RangeSet};
+use crate::mvcc::RangeSet;
 use crate::requests::{
-    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, ResponseSender,
-    StageTimes, Submission,
+    ControlRequest, Limits, ManagedLease, ReadRequest, Request, ResponseSender, StageTimes,
+    Submission, TypedRequest, WriteRequest, control, read, write,
 };
 use crate::state_machine::{
-    Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange, Turn,
-    TurnQuery,
+    Command, CommandResponse, Effect, EncodedCommand, KEYS_PER_CHANGE, MAX_CHANGES, MemberChange,
 };
 
 use super::holder_reports::HolderReports;
 use super::job_reports::JobReports;
+use super::lookups;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 use super::schedule_reports::{ScheduleReports, ScheduleStall};
 use super::slow_requests::SlowRequests;
-use super::waiters::Waiters;
+use super::waiters::{Waiter, Waiters};
 use super::write_queue::WriteQueue;
 
 /// The name that the log message uses for application code that panics while a response is being
 /// sent.
 const WAKER: &str = "the waker of a call";
 
-/// The capacity to which the queue of envelopes shrinks after an iteration. The mailbox limits only
-/// the bytes of envelopes, so a burst of small ones can make the queue very long.
-const KEPT_ENVELOPES: usize = 4_096;
+/// The capacity to which the queues of envelopes and effects shrink after an iteration. The mailbox
+/// limits only the bytes of envelopes, so a burst of small ones can make their queue very long.
+const KEPT_ITEMS: usize = 4_096;
 
 /// The core and the requests that wait for its responses.
 pub struct Driver {
     pub core: Core,
     /// The requests that wait for the core's response, indexed by request id. Their payloads have
     /// been moved to the core.
-    pending_requests: Vec<Option<PendingRequest>>,
-    /// The indexes of unused slots in `pending_requests`.
-    free_slots: Vec<usize>,
+    pending_requests: Slab<PendingRequest>,
     batch: MailboxBatch,
     write_queue: WriteQueue,
     /// Applied compactions that wait for garbage collection.
@@ -64,6 +63,8 @@ pub struct Driver {
     /// Lookups that are ready to run, because the local state is recent enough for them. Each
     /// iteration responds to a limited number.
     lookups: VecDeque<PendingRequest>,
+    /// The effects of the entries of this iteration.
+    effects: Vec<Effect>,
     waiters: Waiters,
     job_reports: JobReports,
     holder_reports: HolderReports,
@@ -98,12 +99,12 @@ impl Driver {
         Self {
             write_queue: WriteQueue::new(limits),
             core,
-            pending_requests: Vec::new(),
-            free_slots: Vec::new(),
+            pending_requests: Slab::new(),
             batch: MailboxBatch::default(),
             pending_compactions: Vec::new(),
             closers: Vec::new(),
             lookups: VecDeque::new(),
+            effects: Vec::new(),
             waiters: Waiters::new(limits.election_timeout),
             job_reports: JobReports::default(),
             holder_reports: HolderReports::new(),
@@ -157,7 +158,7 @@ impl Driver {
         for report in crashes {
             self.core.handle(now, report)?;
         }
-        self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
+        self.batch.envelopes.shrink_to(KEPT_ITEMS);
 
         self.write_queue.expire(now, &self.core);
         while let Some(request) =
@@ -178,6 +179,7 @@ impl Driver {
                     self.waiters.key_queues.on_response(now, request_id.0, &response);
                     self.finish(request_id, response);
                 }
+                Output::Applied(mut effects) => self.effects.append(&mut effects),
                 Output::LeaseLost(lease) => self.responses.lost_leases.push(lease),
                 output => execute(output)?,
             }
@@ -188,11 +190,33 @@ impl Driver {
         self.finish_lookups();
         self.finish_drain();
         self.slow.end_iteration(now, &self.core, &mut self.responses.responses);
-        self.waiters.end_iteration(now, &mut self.core, &mut self.responses);
+        self.pass_on_effects(now);
+        self.waiters.end_iteration(now, &self.core, &mut self.responses);
         self.job_reports.end_iteration(now, &mut self.core);
-        self.holder_reports.end_iteration(now, &mut self.core);
+        self.holder_reports.end_iteration(now, &self.core);
         self.schedule_reports.end_iteration(now, read_wall_clock, &self.core);
         Ok(std::mem::take(&mut self.responses))
+    }
+
+    /// Passes each effect to the callers that wait for it, or to the log and the metrics.
+    fn pass_on_effects(&mut self, now: Instant) {
+        let Self { core, waiters, .. } = self;
+        for effect in self.effects.drain(..) {
+            match effect {
+                Effect::WaitQueue(change) => waiters.turns.on_change(change),
+                Effect::Transact(attempt) => waiters.key_queues.on_attempt(now, attempt),
+                Effect::JobsReady { queue, count } => waiters.jobs.on_ready(queue, count),
+                Effect::WorkerChanged { queue, lease } => {
+                    waiters.jobs.on_worker_change(&queue, core.machine());
+                    waiters.hand_overs.on_change((queue, lease));
+                }
+                Effect::ClaimEnded { lease, revision } => waiters.claims.on_end(lease, revision),
+                Effect::JobAttemptEnded(attempt) => self.job_reports.on_attempt(now, core, attempt),
+                Effect::HolderExpired(holder) => self.holder_reports.on_expiry(now, core, *holder),
+                Effect::StateReplaced => waiters.on_state_replaced(now),
+            }
+        }
+        self.effects.shrink_to(KEPT_ITEMS);
     }
 
     /// Returns the state of the queues, and their attempts since the last call.
@@ -286,7 +310,7 @@ impl Driver {
     ) -> Responses {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
         let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
-        let admitted = self.pending_requests.drain(..).flatten().chain(compactions);
+        let admitted = self.pending_requests.drain().chain(compactions);
         let admitted = admitted
             .chain(self.closers.drain(..))
             .chain(self.lookups.drain(..))
@@ -295,10 +319,10 @@ impl Driver {
         let mut unanswered = Responses::default();
         for request in admitted {
             let error = make_error();
-            let error = if request.is_write() { error.with_unknown_outcome() } else { error };
+            let error =
+                if request.request.has_effect() { error.with_unknown_outcome() } else { error };
             unanswered.push(request, Response::Failed(error));
         }
-        self.free_slots.clear();
 
         // The core has not seen these requests, so they have no effect.
         let mut queued = std::mem::take(&mut self.batch).requests;
@@ -341,105 +365,69 @@ impl Driver {
     ) -> Option<Input> {
         pending.admitted = Some(self.slow.clock.mark());
         let deadline = pending.deadline();
-        let index = self.free_slots.last().copied().unwrap_or(self.pending_requests.len());
-        let request_id = RequestId(index as u64);
+        let request_id = RequestId(self.pending_requests.vacant_key() as u64);
         let input = match &mut pending.request {
-            Request::Write(payload) | Request::Compact(payload) => {
-                self.waiters.key_queues.on_write(now, request_id.0, payload);
-                self.waiters.jobs.on_write(request_id, payload);
-                Input::Request(RequestInput::Write {
-                    request_id,
-                    payload: std::mem::take(payload),
-                    deadline,
-                })
+            Request::Write(write) => {
+                Input::Request(self.write_input(now, request_id, write, deadline))
             }
-            Request::KeepAlive(lease) => {
-                Input::Request(RequestInput::KeepAlive { request_id, lease: *lease, deadline })
-            }
-            Request::OpenLease(opening) => Input::Request(RequestInput::OpenLease {
-                request_id,
-                opening: std::mem::take(opening),
-                deadline,
-            }),
-            Request::Lookup(lookup) => match **lookup {
-                // Only a refusal needs a quorum. If the lock looks free, the caller enters the
-                // queue, and learns the truth from that write.
-                Lookup::Turn(ref query @ TurnQuery { token: None, .. })
-                    if self.core.machine().turn(query) == Turn::Granted =>
-                {
-                    self.responses.push(pending, Response::Turn(Turn::Granted));
+            Request::Read(read) => {
+                if let Some(response) = lookups::immediate_response(&self.core, read) {
+                    self.responses.push(pending, response);
                     return None;
                 }
-                Lookup::Lease { .. } | Lookup::Turn(TurnQuery { token: None, .. }) => {
-                    Input::Request(RequestInput::Read { request_id, deadline })
+                Input::Request(lookups::read_input(request_id, read, deadline))
+            }
+            Request::Control(control) => control_input(request_id, control, deadline),
+            Request::Wait(_) => {
+                if !pending.request.is_wait_of_loop() {
+                    mailbox.mark_completed(1, pending.bytes);
+                    pending.response.reserve_slot = None;
                 }
-                Lookup::Hash(_) => Input::Request(RequestInput::Pin { request_id }),
-                _ if lookup.waits() => {
-                    self.waiters.add(pending, self.core.machine(), mailbox, &mut self.responses);
-                    return None;
+                if let PendingRequest { request: Request::Wait(wait), response, .. } = pending {
+                    let waiter = Waiter { response, received_at: pending.received_at, deadline };
+                    let machine = self.core.machine();
+                    self.waiters.add(wait, waiter, machine, mailbox, &mut self.responses);
                 }
-                _ => Input::Request(RequestInput::Inspect { request_id }),
-            },
-            Request::Read | Request::Probe => {
-                Input::Request(RequestInput::Read { request_id, deadline })
-            }
-            Request::AwaitJoin => Input::Request(RequestInput::AwaitJoin { request_id, deadline }),
-            Request::ListMembers => Input::Request(RequestInput::Inspect { request_id }),
-            Request::Values { missing, .. } => {
-                let files = Arc::clone(&missing.files);
-                let stubs = std::mem::take(&mut missing.stubs);
-                Input::Request(RequestInput::Values {
-                    request_id,
-                    missing: MissingValues { files, stubs },
-                    deadline,
-                })
-            }
-            Request::BeginStop => Input::Request(RequestInput::BeginStop { request_id }),
-            Request::EndSessions => Input::Request(RequestInput::EndSessions { request_id }),
-            Request::Transfer { to, is_explicit } => {
-                Input::Replica(ReplicaInput::TransferLeadership {
-                    request_id,
-                    to: *to,
-                    is_explicit: *is_explicit,
-                    deadline,
-                })
-            }
-            Request::Bootstrap(data) => {
-                let data = std::mem::take(data);
-                MemberInput::Bootstrap(BootstrapRequest { request_id, data }).into()
-            }
-            Request::Leave => {
-                let leave = MemberChange::Leave { id: self.core.address().node };
-                let payload = Command::ChangeMembers(Box::new(leave)).encode();
-                Input::Request(RequestInput::Write { request_id, payload, deadline })
-            }
-            Request::Timer
-            | Request::Pause
-            | Request::ContactLoss
-            | Request::ContactCheck
-            | Request::MembersChanged(_)
-            | Request::AttributesChanged(_) => {
-                self.waiters.add(pending, self.core.machine(), mailbox, &mut self.responses);
                 return None;
             }
         };
 
-        match self.pending_requests.get_mut(index) {
-            Some(slot) => {
-                assert!(slot.is_none(), "free slot {index} contains a request");
-                *slot = Some(pending);
-                self.free_slots.pop();
-            }
-            None => self.pending_requests.push(Some(pending)),
-        }
+        self.pending_requests.insert(pending);
         Some(input)
+    }
+
+    /// Returns the input of the core for a write. It takes the payload out of `write`.
+    fn write_input(
+        &mut self,
+        now: Instant,
+        request_id: RequestId,
+        write: &mut WriteRequest,
+        deadline: Instant,
+    ) -> RequestInput {
+        match write {
+            WriteRequest::Command(command) | WriteRequest::Compact(write::Compact { command }) => {
+                self.waiters.key_queues.on_write(now, request_id.0, command);
+                self.waiters.jobs.on_write(request_id, command);
+                RequestInput::Write { request_id, command: command.take(), deadline }
+            }
+            WriteRequest::KeepAlive(write::KeepAlive { lease }) => {
+                RequestInput::KeepAlive { request_id, lease: *lease, deadline }
+            }
+            WriteRequest::OpenLease(write::OpenLease { opening }) => {
+                RequestInput::OpenLease { request_id, opening: Box::new(opening.take()), deadline }
+            }
+            WriteRequest::Leave(_) => {
+                let leave = MemberChange::Leave { id: self.core.address().node };
+                let command = EncodedCommand::new(&Command::ChangeMembers(Box::new(leave)));
+                RequestInput::Write { request_id, command, deadline }
+            }
+        }
     }
 
     /// Handles the response of the core to a request.
     fn finish(&mut self, request_id: RequestId, response: Response) {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
-        let pending = self.pending_requests[index].take().expect("a request has one response");
-        self.free_slots.push(index);
+        let pending = self.pending_requests.try_remove(index).expect("a request has one response");
         self.waiters.jobs.on_response(request_id);
         self.write_queue.on_response(&pending, &response);
         // After a large batch, most of the core's remaining outputs are responses. Reserve room for
@@ -449,7 +437,7 @@ impl Driver {
         let machine = self.core.machine();
         match (&pending.request, response) {
             (
-                Request::Compact(_),
+                Request::Write(WriteRequest::Compact(_)),
                 Response::Applied(command_response @ CommandResponse::Compacted { .. }),
             ) => {
                 self.pending_compactions.push(PendingCompaction {
@@ -459,8 +447,10 @@ impl Driver {
                     gc_target: machine.mvcc().compacted(),
                 });
             }
-            (Request::EndSessions, Response::Done) => self.closers.push(pending),
-            (Request::Lookup(_) | Request::ListMembers, Response::Done) => {
+            (Request::Control(ControlRequest::EndSessions(_)), Response::Done) => {
+                self.closers.push(pending);
+            }
+            (Request::Read(ReadRequest::Lookup(_) | ReadRequest::Members(_)), Response::Done) => {
                 self.lookups.push_back(pending);
             }
             (_, response) => self.responses.push(pending, response),
@@ -475,14 +465,12 @@ impl Driver {
         while items < MAX_CHANGES * KEYS_PER_CHANGE
             && let Some(pending) = self.lookups.pop_front()
         {
-            let response = look_up(&self.core, &pending.request).unwrap_or_else(Response::Failed);
-            items += match &response {
-                Response::Lease(LeaseState { keys: LeaseKeys::Listed(keys), .. }) => keys.len(),
-                Response::Leases((_, page)) => page.examined,
-                Response::Attributes(attributes) => attributes.len(),
-                Response::ClientNames(_) => MAX_NAMED_LEASES,
-                _ => 1,
+            let response = match &pending.request {
+                Request::Read(ReadRequest::Lookup(lookup)) => lookups::run(&self.core, lookup),
+                _ => Ok(read::Members.respond(Box::new(self.core.member_list()))),
             };
+            let response = response.unwrap_or_else(Response::Failed);
+            items += lookups::examined_items(&response);
             self.responses.push(pending, response);
         }
     }
@@ -492,7 +480,7 @@ impl Driver {
     /// The responses are sent once no request is pending and this member has no vote left to hand
     /// over. A node without a leader does not wait for its requests.
     fn finish_drain(&mut self) {
-        let is_idle = self.free_slots.len() == self.pending_requests.len()
+        let is_idle = self.pending_requests.is_empty()
             && self.write_queue.len() == 0
             && self.pending_compactions.is_empty()
             && self.lookups.is_empty();
@@ -521,42 +509,23 @@ impl Driver {
     }
 }
 
-/// Answers a lookup from this member's local state.
-fn look_up(core: &Core, request: &Request) -> Result<Response> {
-    let Request::Lookup(lookup) = request else {
-        return Ok(Response::Members(Box::new(core.member_list())));
-    };
-    core.watch_hub().check_not_diverged()?;
-    let machine = core.machine();
-    let revision = machine.mvcc().revision();
-    Ok(match &**lookup {
-        Lookup::Lease { lease, filter, with_keys } => {
-            let info = core.lease_info(*lease, filter);
-            let has_keys = *with_keys && info.is_some();
-            let keys = if has_keys { machine.lease_keys(*lease)? } else { LeaseKeys::default() };
-            Response::Lease(LeaseState { revision, info, keys })
+fn control_input(request_id: RequestId, control: &mut ControlRequest, deadline: Instant) -> Input {
+    match *control {
+        ControlRequest::BeginStop(_) => Input::Request(RequestInput::BeginStop { request_id }),
+        ControlRequest::EndSessions(_) => Input::Request(RequestInput::EndSessions { request_id }),
+        ControlRequest::Transfer(control::Transfer { to, is_explicit }) => {
+            Input::Replica(ReplicaInput::TransferLeadership {
+                request_id,
+                to,
+                is_explicit,
+                deadline,
+            })
         }
-        Lookup::Leases { filter, after } => {
-            Response::Leases((revision, machine.leases().page(filter, *after)))
+        ControlRequest::Bootstrap(control::Bootstrap { ref mut data }) => {
+            let data = std::mem::take(data);
+            MemberInput::Bootstrap(BootstrapRequest { request_id, data }).into()
         }
-        Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
-        Lookup::Turn(query) => Response::Turn(machine.turn(query)),
-        Lookup::Clock => Response::Clock(core.estimate_clock()),
-        Lookup::ClientNames(keys) => {
-            let view = machine.mvcc().view();
-            let leases =
-                Vec::from_iter(keys.iter().filter_map(|key| Some(view.get(key)?.lease_or_zero())));
-            Response::ClientNames(machine.leases().clients_of(&leases).into_iter().collect())
-        }
-        Lookup::MemberNames => Response::MemberNames(
-            core.member_list().members.into_iter().map(|member| (member.id, member.name)).collect(),
-        ),
-        _ => return Err(unknown_lookup_error()),
-    })
-}
-
-pub(super) fn unknown_lookup_error() -> Error {
-    Error::invalid("the event loop does not run this lookup")
+    }
 }
 
 impl Responses {

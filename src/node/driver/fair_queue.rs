@@ -14,8 +14,8 @@ use bytes::Bytes;
 
 use super::mailbox::PendingRequest;
 use crate::base::vec_map::VecMap;
-use crate::requests::{NEWEST_TURNS, Request};
-use crate::state_machine::{COMMAND_HEADER_BYTES, Command, decode_request};
+use crate::requests::NEWEST_TURNS;
+use crate::state_machine::CommandPurpose;
 
 /// The queue removes idle flows only if it has more flows than this. A flow is idle if it has no
 /// waiting writes.
@@ -215,23 +215,14 @@ impl FairQueue {
     }
 }
 
-/// Returns whether the caller of a put or a transaction has dropped it.
+/// Returns whether the caller of an [update](CommandPurpose::Update) has dropped it.
 ///
-/// Other commands can be sent without a wait for their response, and so can the entry that passes
-/// on the turn of a call of `transact`. The link of a client waits for its writes whether or not
-/// their callers do.
+/// The link of a client waits for its writes whether or not their callers do.
 fn is_abandoned(pending: &PendingRequest) -> bool {
-    let Request::Write(payload) = &pending.request else { return false };
-    if !pending.response.is_closed() {
-        return false;
-    }
-    match decode_request(Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..])) {
-        Ok((Command::Put(_) | Command::ExtendedPut(_), restriction)) => {
-            restriction.client.is_none()
-        }
-        Ok((Command::Txn(txn), restriction)) => restriction.client.is_none() && !txn.is_read_only(),
-        _ => false,
-    }
+    let Some(command) = pending.request.command() else { return false };
+    command.properties.purpose == CommandPurpose::Update
+        && !command.is_relayed
+        && pending.response.is_closed()
 }
 
 #[cfg(test)]

@@ -39,10 +39,14 @@ impl HandOverWaiters {
         self.waiters.insert(worker, (after, response)).map(|(_, earlier)| earlier)
     }
 
-    /// `changed` is the result of `JobIndex::take_changed_workers`.
-    pub(super) fn on_changes(&mut self, changed: Option<BTreeSet<WorkerName>>) {
-        let changed = changed.unwrap_or_else(|| self.waiters.keys().cloned().collect());
-        self.due.extend(changed.into_iter().filter(|worker| self.waiters.contains_key(worker)));
+    pub(super) fn on_change(&mut self, worker: WorkerName) {
+        if self.waiters.contains_key(&worker) {
+            self.due.insert(worker);
+        }
+    }
+
+    pub(super) fn on_state_replaced(&mut self) {
+        self.due.extend(self.waiters.keys().cloned());
     }
 
     /// Responds to the workers that have news.

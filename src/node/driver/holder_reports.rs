@@ -20,7 +20,7 @@ impl HolderReports {
         Self { limit: LogLimit::with_burst(LOGGED_SESSIONS) }
     }
 
-    pub(super) fn end_iteration(&self, now: Instant, core: &mut Core) {
+    pub(super) fn end_iteration(&self, now: Instant, core: &Core) {
         if let Some(hidden) = self.limit.take_overdue(now) {
             let cluster = core.address().cluster;
             let member = core.name().to_owned();
@@ -30,10 +30,11 @@ impl HolderReports {
                 );
             });
         }
-        for holder in core.take_expired_holders() {
-            if self.limit.allows(now) {
-                log_expiry(core, holder);
-            }
+    }
+
+    pub(super) fn on_expiry(&self, now: Instant, core: &Core, holder: ExpiredHolder) {
+        if self.limit.allows(now) {
+            log_expiry(core, holder);
         }
     }
 }

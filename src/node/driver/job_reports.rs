@@ -6,7 +6,7 @@ use crate::base::application_code::log_event;
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
-use crate::state_machine::queue::{AttemptResult, EndedAttempt};
+use crate::state_machine::queue::{AttemptResult, JobAttempt};
 use crate::state_machine::reserved::ReservedKey;
 
 /// The time between two steps of the search for queues without claims.
@@ -25,12 +25,13 @@ pub(super) struct JobReports {
 }
 
 impl JobReports {
+    pub(super) fn on_attempt(&mut self, now: Instant, core: &Core, attempt: JobAttempt) {
+        #[cfg(feature = "metrics")]
+        self.sampler.record(&attempt);
+        self.log_if_dead(now, core, attempt);
+    }
+
     pub(super) fn end_iteration(&mut self, now: Instant, core: &mut Core) {
-        for attempt in std::mem::take(&mut core.jobs_mut().attempts.ended) {
-            #[cfg(feature = "metrics")]
-            self.sampler.record(&attempt);
-            self.log_if_dead(now, core, attempt);
-        }
         if now >= self.next_search {
             self.next_search = now.after(SEARCH_INTERVAL);
             let clock = core.estimate_clock();
@@ -49,8 +50,8 @@ impl JobReports {
         log_event(move || tracing::warn!(%cluster, member, hidden, "further jobs are dead"));
     }
 
-    fn log_if_dead(&self, now: Instant, core: &Core, attempt: EndedAttempt) {
-        let EndedAttempt { queue, result, duration } = attempt;
+    fn log_if_dead(&self, now: Instant, core: &Core, attempt: JobAttempt) {
+        let JobAttempt { queue, result, duration } = attempt;
         let AttemptResult::Dead { id, reason } = result else { return };
         let Some(hidden) = self.death_log.admit(now) else { return };
         let cluster = core.address().cluster;

@@ -22,9 +22,9 @@ use crate::base::time::{Instant, timeouts};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Request, RequestId, Response, ResponseSender, Submission};
+use crate::requests::{RequestId, Response, ResponseSender, Submission};
 use crate::state_machine::queue::{JobChange, JobCommand};
-use crate::state_machine::{Command, StateMachine};
+use crate::state_machine::{Command, EncodedCommand, StateMachine};
 
 /// The maximum total size of all waiters. The last waiter that is accepted may take the total above
 /// this limit.
@@ -37,6 +37,8 @@ const WAITER_BYTES: usize = 256;
 #[derive(Default)]
 pub(super) struct JobWaiters {
     queues: BTreeMap<Bytes, WaitedQueue>,
+    /// The number of jobs that have become ready in this iteration, for the queues with waiters.
+    arrivals: BTreeMap<Bytes, usize>,
     /// The size of the waiters at the last check, and of those that were added since.
     bytes: usize,
     woken: Vec<ResponseSender>,
@@ -102,9 +104,9 @@ impl JobWaiters {
     }
 
     /// Notes a write that the core receives now.
-    pub(super) fn on_write(&mut self, id: RequestId, payload: &[u8]) {
-        if let Some(queue) = Command::encoded_claim_source(payload) {
-            self.claims_in_flight.insert(id, Bytes::copy_from_slice(queue));
+    pub(super) fn on_write(&mut self, id: RequestId, command: &EncodedCommand) {
+        if let Some(queue) = command.workload.claimed_queue() {
+            self.claims_in_flight.insert(id, queue.clone());
         }
     }
 
@@ -120,7 +122,7 @@ impl JobWaiters {
             && !machine.jobs().is_reserved(name)
         {
             let command = JobCommand { queue: name.clone(), change: JobChange::ReserveNext };
-            let request = Request::Write(Command::Job(command).encode());
+            let request = EncodedCommand::new(&Command::Job(command));
             let (submission, receiver) = Submission::new(request, self.election_timeout);
             self.reservations.push(submission);
             queue.reservation = Some(receiver);
@@ -135,17 +137,27 @@ impl JobWaiters {
         !self.reservations.is_empty()
     }
 
-    /// Wakes waiters for the jobs in `arrivals`, and returns the consumers that should claim now.
+    pub(super) fn on_ready(&mut self, queue: Bytes, count: usize) {
+        if self.queues.contains_key(&queue) {
+            let arrivals = self.arrivals.entry(queue).or_default();
+            *arrivals = arrivals.saturating_add(count);
+        }
+    }
+
+    pub(super) fn on_state_replaced(&mut self) {
+        self.arrivals.extend(self.queues.keys().map(|queue| (queue.clone(), usize::MAX)));
+    }
+
+    /// Wakes waiters for the jobs that have become ready, and returns those that should claim.
     ///
     /// `lease_time` is the time that a tick would bring the lease clock to.
     pub(super) fn end_iteration(
         &mut self,
         now: Instant,
         lease_time: u64,
-        arrivals: BTreeMap<Bytes, usize>,
         machine: &StateMachine,
     ) -> Vec<ResponseSender> {
-        for (name, jobs) in arrivals {
+        for (name, jobs) in std::mem::take(&mut self.arrivals) {
             let Some(queue) = self.queues.get_mut(&name) else { continue };
             let jobs = jobs.min(machine.jobs().claimable_count(&name));
             queue.wake_plain(jobs, &mut self.woken);

@@ -23,10 +23,10 @@ use crate::cluster::io::Input;
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{
-    HolderReserve, Lookup, RESERVE_DIVISOR, Request, RequestLoad, ResponseSender, StageMark,
-    Submission,
+    ControlRequest, HolderReserve, RESERVE_DIVISOR, ReadRequest, Request, RequestLoad,
+    ResponseSender, StageMark, Submission, WaitRequest, WriteRequest, wait,
 };
-use crate::state_machine::{Command, SMALL_WRITE_BYTES};
+use crate::state_machine::SMALL_WRITE_BYTES;
 
 /// After a request, the node still counts as busy for this many calls of [`Mailbox::is_busy`].
 ///
@@ -86,7 +86,7 @@ impl PendingRequest {
     /// Wraps an expired or rejected timer's sender, so that it can be answered like a request.
     pub fn timer(response: ResponseSender) -> Self {
         Self {
-            request: Request::Timer,
+            request: wait::Timer.into(),
             response,
             timeout: Duration::ZERO,
             received_at: Instant::default(),
@@ -100,24 +100,12 @@ impl PendingRequest {
     }
 
     pub fn is_timer(&self) -> bool {
-        matches!(self.request, Request::Timer) || self.request.is_wait_of_loop()
+        matches!(self.request, Request::Wait(WaitRequest::Timer(_)))
+            || self.request.is_wait_of_loop()
     }
 
     pub fn deadline(&self) -> Instant {
         self.received_at.after(self.timeout)
-    }
-
-    /// Returns whether the request can take effect even if the caller never gets a response.
-    pub fn is_write(&self) -> bool {
-        self.request.is_write() || matches!(self.request, Request::Bootstrap(_) | Request::Leave)
-    }
-}
-
-/// Returns whether a request can complete only with a quorum of the members.
-pub(super) fn needs_quorum(request: &Request) -> bool {
-    match request {
-        Request::Lookup(lookup) => matches!(**lookup, Lookup::Lease { .. }),
-        _ => request.is_write() || matches!(request, Request::Read | Request::Probe),
     }
 }
 
@@ -182,7 +170,7 @@ impl Mailbox {
 
         let mut queues = self.queues.lock();
         let is_late = self.is_draining.load(Ordering::Relaxed)
-            && (needs_quorum(&request) || matches!(request, Request::AwaitJoin));
+            && (request.needs_quorum() || matches!(request, Request::Read(ReadRequest::Joined(_))));
         if is_late || self.closed.load(Ordering::Relaxed) {
             return Err(Error::closed());
         }
@@ -190,16 +178,15 @@ impl Mailbox {
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
         // The requests listed here may exceed the limits, because they are rare: the node submits
         // them only once when it closes, or one at a time per watcher, loop or waiting `transact`.
-        let is_limited = !matches!(
-            request,
-            Request::BeginStop
-                | Request::EndSessions
-                | Request::Leave
-                | Request::Pause
-                | Request::ContactLoss
-                | Request::ContactCheck
-                | Request::Values { is_limited: false, .. }
-        );
+        let is_limited = match &request {
+            Request::Write(write) => !matches!(write, WriteRequest::Leave(_)),
+            Request::Read(ReadRequest::Values(values)) => values.is_limited,
+            Request::Read(_) => true,
+            Request::Wait(_) => !request.is_wait_of_loop(),
+            Request::Control(control) => {
+                !matches!(control, ControlRequest::BeginStop(_) | ControlRequest::EndSessions(_))
+            }
+        };
         if is_limited && let Err(overload) = self.check_room(&request, pending) {
             response.use_reserve(&self.holder_reserve, bytes, overload)?;
         }
@@ -207,12 +194,12 @@ impl Mailbox {
         // Copy the write to a shared page, with two exceptions. If no other request is pending, a
         // page is not worth allocating. And lease renewals bypass the write queue's limit on writes
         // in flight, so they could keep any number of pages alive.
-        if let Request::Write(payload) = &mut request
+        if let Some(command) = request.command_mut()
             && pending > 0
-            && !Command::encoded_keeps_leases(payload)
-            && let Some(copy) = queues.pages.copy(payload)
+            && !command.properties.keeps_leases()
+            && let Some(copy) = queues.pages.copy(&command.payload)
         {
-            *payload = copy;
+            command.payload = copy;
         }
 
         if !request.is_wait_of_loop() {
@@ -245,11 +232,9 @@ impl Mailbox {
     /// one above the limit on the size. The reserve of holders takes nothing from either.
     fn check_room(&self, request: &Request, pending: usize) -> Result<()> {
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
-        let has_reserve = || match request {
-            Request::Write(payload) => {
-                Command::encoded_keeps_leases(payload) || is_release(request)
-            }
-            request => matches!(request, Request::KeepAlive(_)),
+        let has_reserve = || match request.command() {
+            Some(command) => command.properties.keeps_leases() || is_release(command),
+            None => matches!(request, Request::Write(WriteRequest::KeepAlive(_))),
         };
         if pending >= max_requests && (!has_reserve() || pending >= self.max_requests()) {
             let text = format!(

@@ -32,6 +32,7 @@ mod hand_overs;
 mod holder_reports;
 mod job_reports;
 mod job_waiters;
+mod lookups;
 mod mailbox;
 mod open;
 #[cfg(feature = "metrics")]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::base::duration_histogram::DurationHistogram;
 use crate::cluster::lifecycle::Core;
-use crate::state_machine::queue::{AttemptResult, EndedAttempt, QueueCounts};
+use crate::state_machine::queue::{AttemptResult, JobAttempt, QueueCounts};
 
 /// The number of queues that have series of their own.
 pub const MAX_NAMED_QUEUES: usize = 100;
@@ -23,7 +23,7 @@ pub(super) struct QueueSampler {
 }
 
 impl QueueSampler {
-    pub(super) fn record(&mut self, attempt: &EndedAttempt) {
+    pub(super) fn record(&mut self, attempt: &JobAttempt) {
         self.admit(&attempt.queue);
         let counts = self.named.get_mut(&*attempt.queue).unwrap_or(&mut self.others);
         counts.durations.record(attempt.duration);

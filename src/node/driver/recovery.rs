@@ -7,7 +7,7 @@ use super::restore::restore_snapshot;
 use crate::base::entry::{ConfState, Entry, EntryKind};
 use crate::base::ids::{BootId, ClusterId, NodeId};
 use crate::error::{Error, Result};
-use crate::state_machine::{Genesis, MachineLimits, StateMachine, encoded_raise};
+use crate::state_machine::{Genesis, MachineLimits, StateMachine, raised_format};
 use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver};
 
 /// Applies the committed entries of the log, except the newest ones.
@@ -109,7 +109,7 @@ impl StateReceiver for StateRecovery {
         // An entry may raise the cluster's format beyond what this node supports. If that entry
         // takes effect, opening the member must fail before it changes any file. To find out in
         // time, apply all entries now instead of holding back the newest.
-        let mut raises = entries.iter().filter_map(|entry| encoded_raise(&entry.data));
+        let mut raises = entries.iter().filter_map(|entry| raised_format(&entry.data));
         if raises.any(|format| format > self.limits.formats.newest()) {
             self.max_newest_bytes = 0;
         }

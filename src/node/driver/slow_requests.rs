@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use super::mailbox::{PendingRequest, needs_quorum};
+use super::mailbox::PendingRequest;
 use crate::base::application_code::log_event;
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
 use crate::error::ErrorKind;
-use crate::requests::{Lookup, Request, Response, SlowCallLog, StageClock, StageTimes, WaitStage};
+use crate::requests::{
+    ReadRequest, Request, Response, SlowCallLog, StageClock, StageTimes, WaitStage,
+};
 
 /// Measures how long requests wait in each stage, and logs the slow requests.
 #[derive(Default)]
@@ -48,10 +50,8 @@ impl SlowRequests {
             if let Response::Failed(error) = response
                 && error.kind() == ErrorKind::Timeout
                 && admitted.is_some()
-                && matches!(
-                    pending.request,
-                    Request::Write(_) | Request::OpenLease(_) | Request::KeepAlive(_)
-                )
+                && matches!(pending.request, Request::Write(_))
+                && pending.request.is_timed()
             {
                 error.add_note(format_args!("it has mostly waited for {}", times().longest()));
             }
@@ -63,7 +63,7 @@ impl SlowRequests {
             }
 
             if self.served_since.is_none()
-                && needs_quorum(&pending.request)
+                && pending.request.needs_quorum()
                 && !matches!(response, Response::Failed(_))
             {
                 self.served_since = Some(now);
@@ -71,8 +71,10 @@ impl SlowRequests {
 
             if SlowCallLog::is_slow(now, self.threshold, &pending.response) {
                 let times = match &pending.request {
-                    Request::Values { .. } => times().outside_the_log(WaitStage::Disk),
-                    Request::Lookup(lookup) if !matches!(**lookup, Lookup::Lease { .. }) => {
+                    Request::Read(ReadRequest::Values(_)) => {
+                        times().outside_the_log(WaitStage::Disk)
+                    }
+                    Request::Read(_) if !pending.request.needs_quorum() => {
                         times().outside_the_log(WaitStage::Queue)
                     }
                     _ => times(),

@@ -5,17 +5,27 @@
 use std::time::Duration;
 
 use super::claim_waiters::ClaimWaiters;
-use super::event_loop::{Responses, unknown_lookup_error};
+use super::event_loop::Responses;
 use super::hand_overs::HandOverWaiters;
 use super::job_waiters::{JobWaiter, JobWaiters};
-use super::mailbox::{Mailbox, PendingRequest};
+use super::lookups::direct_only_error;
+use super::mailbox::Mailbox;
 use crate::base::time::{Instant, timeouts};
 use crate::cluster::lifecycle::Core;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind};
-use crate::requests::{KeyQueues, Lookup, Request, Response, ResponseSender, Timers, TurnWaiters};
+use crate::requests::{
+    ChangeWait, KeyQueues, Response, ResponseSender, Timers, TurnWaiters, WaitRequest, wait,
+};
 use crate::state_machine::{StateMachine, decode_standing_claim};
+
+/// A caller that begins to wait.
+pub(super) struct Waiter {
+    pub(super) response: ResponseSender,
+    pub(super) received_at: Instant,
+    pub(super) deadline: Instant,
+}
 
 /// The waiting callers of a node, by what they wait for.
 #[derive(Default)]
@@ -37,11 +47,11 @@ pub(super) struct Waiters {
     members: Timers<u64>,
     /// Callers that wait for the attributes to reach a version.
     attributes: Timers<u64>,
-    turns: TurnWaiters,
+    pub(super) turns: TurnWaiters,
     /// The calls of `transact` that have lost. The driver shows them each new write.
     pub(super) key_queues: KeyQueues,
-    claims: ClaimWaiters,
-    hand_overs: HandOverWaiters,
+    pub(super) claims: ClaimWaiters,
+    pub(super) hand_overs: HandOverWaiters,
     /// The consumers that wait for a job. The driver passes their reservations to the core.
     pub(super) jobs: JobWaiters,
 }
@@ -59,35 +69,32 @@ impl Waiters {
     /// Makes a caller wait, or refuses it if too many of its kind are waiting.
     pub(super) fn add(
         &mut self,
-        mut pending: PendingRequest,
+        request: WaitRequest,
+        Waiter { response, received_at, deadline }: Waiter,
         machine: &StateMachine,
         mailbox: &Mailbox,
         responses: &mut Responses,
     ) {
-        if !pending.request.is_wait_of_loop() {
-            mailbox.mark_completed(1, pending.bytes);
-            pending.response.reserve_slot = None;
-        }
-        let deadline = pending.deadline();
         let limit = mailbox.max_timers();
-        let added = match pending.request {
-            Request::Lookup(_) => return self.add_lookup(pending, machine, responses),
-            Request::Pause => return self.pauses.add_unlimited(deadline, pending.response),
-            Request::ContactLoss => return self.contact_loss.add_unlimited((), pending.response),
-            Request::ContactCheck => {
-                let response = Response::of_contact_check(self.has_lost_contact);
-                return responses.end_wait(pending.response, response);
+        let added = match request {
+            WaitRequest::Change(event) => {
+                return self.add_event(received_at, *event, response, machine, responses);
             }
-            Request::Timer => self.timers.add(deadline, pending.response, limit),
-            Request::MembersChanged(after) => {
+            WaitRequest::Pause(_) => return self.pauses.add_unlimited(deadline, response),
+            WaitRequest::ContactLoss(_) => return self.contact_loss.add_unlimited((), response),
+            WaitRequest::ContactCheck(_) => {
+                let result = Response::of_contact_check(self.has_lost_contact);
+                return responses.end_wait(response, result);
+            }
+            WaitRequest::Timer(_) => self.timers.add(deadline, response, limit),
+            WaitRequest::MembersChange(wait::MembersChange { after }) => {
                 // Saturate, because the caller can pass `u64::MAX`. No member list ever reaches
                 // that version.
-                self.members.add(after.get().saturating_add(1), pending.response, limit)
+                self.members.add(after.get().saturating_add(1), response, limit)
             }
-            Request::AttributesChanged(after) => {
-                self.attributes.add(after.saturating_add(1), pending.response, limit)
+            WaitRequest::AttributesChange(wait::AttributesChange { after }) => {
+                self.attributes.add(after.saturating_add(1), response, limit)
             }
-            other => unreachable!("not a wait: {other:?}"),
         };
         if let Err(waiter) = added {
             let text = format!("too many pending timers (limit {limit})");
@@ -96,56 +103,64 @@ impl Waiters {
     }
 
     /// Makes a caller wait for a turn, for the end of a claim, or for a ready job.
-    fn add_lookup(
+    fn add_event(
         &mut self,
-        pending: PendingRequest,
+        received_at: Instant,
+        event: ChangeWait,
+        response: ResponseSender,
         machine: &StateMachine,
         responses: &mut Responses,
     ) {
-        let PendingRequest { request, response, received_at, .. } = pending;
-        let Request::Lookup(lookup) = request else { unreachable!("not a lookup: {request:?}") };
         let mut wait_for_job = |queue: &[u8], waiter: JobWaiter| {
             if let Err((waiter, error)) = self.jobs.add(queue, waiter, machine) {
                 responses.end_wait(waiter, Response::Failed(error));
             }
         };
-        match *lookup {
-            Lookup::AwaitTurn(query) if query.token.is_some() => self.turns.add(query, response),
-            Lookup::AwaitKeyTurn { client, call } => {
+        match event {
+            ChangeWait::NextTurn(wait::NextTurn { query }) if query.token.is_some() => {
+                self.turns.add(query, response);
+            }
+            ChangeWait::KeyTurn(wait::KeyTurn { client, call }) => {
                 self.key_queues.add_waiter(received_at, &(client, call), response);
             }
-            Lookup::AwaitClaimEnd { lease, filter, after } => {
+            ChangeWait::ClaimEnd(wait::ClaimEnd { lease, filter, after }) => {
                 match machine.leases().find(lease, &filter) {
                     Some(_) => self.claims.add(lease, after, response, machine),
                     None => responses.end_wait(response, Response::Done),
                 }
             }
-            Lookup::AwaitJob(queue, lease) => {
+            ChangeWait::Job(wait::Job { queue, lease }) => {
                 wait_for_job(&queue, JobWaiter { lease, tag: None, response });
             }
-            Lookup::AwaitHandOver { queue, lease, after } => {
+            ChangeWait::HandOver(wait::HandOver { queue, lease, after }) => {
                 if let Some(earlier) = self.hand_overs.add((queue, lease), after, response) {
                     responses.end_wait(earlier, Response::Done);
                 }
             }
-            Lookup::StandingClaim(body) => match decode_standing_claim(body) {
+            ChangeWait::StandingClaim(request) => match decode_standing_claim(request.claim) {
                 Ok((claim, _)) => {
                     let tag = Some(claim.tag);
                     wait_for_job(&claim.queue, JobWaiter { lease: claim.lease, tag, response });
                 }
                 Err(error) => responses.end_wait(response, Response::Failed(error)),
             },
-            _ => responses.end_wait(response, Response::Failed(unknown_lookup_error())),
+            ChangeWait::NextTurn(_) | ChangeWait::Progress(_) | ChangeWait::KeyGone(_) => {
+                responses.end_wait(response, Response::Failed(direct_only_error()));
+            }
         }
     }
 
+    /// Examines all waiters again, because a snapshot can contain any event.
+    pub(super) fn on_state_replaced(&mut self, now: Instant) {
+        self.turns.on_state_replaced();
+        self.key_queues.on_state_replaced(now);
+        self.claims.on_state_replaced();
+        self.hand_overs.on_state_replaced();
+        self.jobs.on_state_replaced();
+    }
+
     /// Responds to expired timers, and to the callers whose event has happened.
-    pub(super) fn end_iteration(
-        &mut self,
-        now: Instant,
-        core: &mut Core,
-        responses: &mut Responses,
-    ) {
+    pub(super) fn end_iteration(&mut self, now: Instant, core: &Core, responses: &mut Responses) {
         let version = core.machine().members().version();
         let attributes_version = core.machine().attributes_version().get();
         while let Some(timer) = self
@@ -167,12 +182,6 @@ impl Waiters {
             }
         }
 
-        self.turns.on_changes(core.take_changed_entries());
-        let changed = core.jobs_mut().take_changed_workers();
-        for (queue, _) in changed.iter().flatten() {
-            self.jobs.on_worker_change(queue, core.machine());
-        }
-        self.hand_overs.on_changes(changed);
         // A diverged state must grant no lock or job. Its waiters are examined when it is replaced.
         if core.watch_hub().check_not_diverged().is_ok() {
             self.turns.resolve(core.machine(), |waiter, turn| {
@@ -182,15 +191,13 @@ impl Waiters {
                 responses.end_wait(waiter, jobs);
             });
         }
-        for (waiter, turn) in self.key_queues.end_iteration(now, core.take_ended_attempts()) {
+        for (waiter, turn) in self.key_queues.end_iteration(now) {
             responses.end_wait(waiter, Response::Turn(turn));
         }
-        for waiter in self.claims.end_iteration(core.jobs_mut().take_claim_ends()) {
+        for waiter in self.claims.end_iteration() {
             responses.end_wait(waiter, Response::Done);
         }
-        let arrivals = core.jobs_mut().take_arrivals();
-        for waiter in self.jobs.end_iteration(now, core.estimate_clock(), arrivals, core.machine())
-        {
+        for waiter in self.jobs.end_iteration(now, core.estimate_clock(), core.machine()) {
             responses.end_wait(waiter, Response::Done);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! All members share one log, and a lease renewal waits for every entry before it. To keep that
 //! wait short, a member has only a [`SendWindow`] of writes in flight. Further writes wait in a
-//! [`FairQueue`], which divides the [cost](estimate_write) equally among the shares. A share is a
+//! [`FairQueue`], which divides the [cost](estimate_cost) equally among the shares. A share is a
 //! named group of callers, such as the clients with one name. Renewals never wait in this queue.
 //!
 //! A write that its caller drops while it waits is discarded, and newer writes then go first.
@@ -40,10 +40,10 @@ use crate::base::vec_map::VecMap;
 use crate::cluster::lifecycle::Core;
 use crate::cluster::replication::LaggingSnapshot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Deadlines, Limits, Request, Response, WaitStage, quota};
+use crate::requests::{Deadlines, Limits, Response, WaitStage, quota};
 use crate::state_machine::queue::SMALL_CLAIM_BYTES;
 use crate::state_machine::{
-    Command, SMALL_WRITE_BYTES, STEP_COST, StateMachine, decode_unstamped, estimate_write,
+    CommandPurpose, EncodedCommand, SMALL_WRITE_BYTES, STEP_COST, StateMachine,
 };
 
 /// Renewals up to this size skip the queue. This size is enough to renew the maximum number of
@@ -90,15 +90,11 @@ pub(super) struct WriteQueue {
     large_at: Instant,
 }
 
-/// The [cost](estimate_write) of a write, and the queue that it belongs to.
+/// The [cost](estimate_cost) of a write, and the queue that it belongs to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WriteCost {
     pub(super) bytes: usize,
     class: WriteClass,
-    /// Whether the cost is the same in every state.
-    is_fixed: bool,
-    /// The result of [`is_release`], if the estimate has decoded the write anyway.
-    is_release: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -193,8 +189,18 @@ impl WriteQueue {
         machine: &StateMachine,
         mailbox: &Mailbox,
     ) -> Option<PendingRequest> {
-        let Some(cost) = estimate_cost(&request.request, machine) else { return Some(request) };
-        request.cost = cost;
+        let Some(command) = request.request.command().filter(|command| !skips_queue(command))
+        else {
+            return Some(request);
+        };
+        let kind = if is_release(command) {
+            FlowKind::Release
+        } else if request.response.holder.is_some() {
+            FlowKind::Holder
+        } else {
+            FlowKind::Plain
+        };
+        request.cost = estimate_cost(command, machine);
         if self.lagging.is_none()
             && let Some(queue) = self.windowed(request.cost)
             && queue.has_room()
@@ -204,13 +210,6 @@ impl WriteQueue {
             return Some(request);
         }
 
-        let kind = if cost.is_release.unwrap_or_else(|| is_release(&request.request)) {
-            FlowKind::Release
-        } else if request.response.holder.is_some() {
-            FlowKind::Holder
-        } else {
-            FlowKind::Plain
-        };
         let flow = FlowId { share: request.share.clone(), kind };
         let mut own = self.waiting(request.cost).backlog_of(&flow);
         if matches!(self.snapshot_wait(&request, machine), SnapshotWait::Held) {
@@ -223,8 +222,8 @@ impl WriteQueue {
         if let Err(error) = room {
             self.failed.push((request, error));
         } else {
-            if let Request::Write(payload) = &mut request.request {
-                EntryPages::detach(payload);
+            if let Some(command) = request.request.command_mut() {
+                EntryPages::detach(&mut command.payload);
             }
             self.deadlines.add(request.deadline());
             self.waiting(request.cost).push(request, flow);
@@ -264,11 +263,11 @@ impl WriteQueue {
 
     fn snapshot_wait(&self, request: &PendingRequest, machine: &StateMachine) -> SnapshotWait {
         let Some(lagging) = self.lagging else { return SnapshotWait::Exempt };
-        let Request::Write(payload) = &request.request else { return SnapshotWait::Exempt };
-        let is_cleanup = |command| quota::is_cleanup(&machine.reader(), &command);
+        let Some(command) = request.request.command() else { return SnapshotWait::Exempt };
+        let is_cleanup = |(command, _)| quota::is_cleanup(&machine.reader(), &command);
         // The margin is for the key and the fence of a small value.
         let is_small = request.cost.bytes <= SMALL_WRITE_BYTES + SMALL_WRITE_BYTES / 2;
-        if decode_unstamped(payload).is_none_or(is_cleanup) {
+        if command.decode().ok().is_none_or(is_cleanup) {
             SnapshotWait::Exempt
         } else if is_small && self.used_reserve.leaves_room(request, lagging.reserve_bytes) {
             SnapshotWait::UsesReserve
@@ -336,12 +335,9 @@ impl WriteQueue {
                 continue;
             }
             let (mut request, flow) = queue.pop()?;
-            // Estimate the cost again if it depends on the store's state, which may have changed
-            // while the write was queued.
-            if !request.cost.is_fixed
-                && let Some(cost) = estimate_cost(&request.request, machine)
-            {
-                request.cost = cost;
+            // The state may have changed while the write was queued.
+            if let Some(command) = request.request.command() {
+                request.cost = estimate_cost(command, machine);
             }
             if let Err(error) = self.check_quota(&request, machine) {
                 self.failed.push((request, error));
@@ -373,14 +369,14 @@ impl WriteQueue {
     /// Checks a queued write against the quota again, since earlier writes may have used up the
     /// space.
     fn check_quota(&self, request: &PendingRequest, machine: &StateMachine) -> Result<()> {
-        let Request::Write(payload) = &request.request else { return Ok(()) };
+        let Some(command) = request.request.command() else { return Ok(()) };
         let mvcc = machine.mvcc();
         // If the store is far below its quota, the write fits in any case, so skip decoding it.
         let free = self.limits.quota_bytes.saturating_sub(mvcc.live_bytes() + mvcc.history_bytes());
         if free > request.cost.bytes.saturating_add(STEP_COST) as u64 {
             return Ok(());
         }
-        let Some(command) = decode_unstamped(payload) else { return Ok(()) };
+        let Ok((command, _)) = command.decode() else { return Ok(()) };
         quota::check(&self.limits, &machine.reader(), &command)
     }
 
@@ -487,30 +483,26 @@ impl WriteQueue {
     }
 }
 
-/// Returns the cost of a write, or `None` for a request that never waits.
-fn estimate_cost(request: &Request, machine: &StateMachine) -> Option<WriteCost> {
-    let Request::Write(payload) = request else { return None };
-    if Command::encoded_keeps_leases(payload) && payload.len() <= MAX_RENEWAL_BYTES {
-        return None;
-    }
-    let estimate = estimate_write(payload, machine);
-    let bytes = estimate.cost;
-    let is_claim = || Command::encoded_claim_source(payload).is_some();
+fn skips_queue(command: &EncodedCommand) -> bool {
+    command.properties.keeps_leases() && command.payload.len() <= MAX_RENEWAL_BYTES
+}
+
+/// Returns the work that a write causes on every member, if `machine` applied it now.
+fn estimate_cost(command: &EncodedCommand, machine: &StateMachine) -> WriteCost {
+    let EncodedCommand { payload, workload, .. } = command;
+    let bytes = workload.cost(machine).saturating_add(payload.len());
+    let is_claim = workload.claimed_queue().is_some();
     let class = match bytes {
         ..=SMALL_WRITE_BYTES => WriteClass::Small,
-        _ if is_claim() && payload.len() <= SMALL_CLAIM_BYTES => WriteClass::Small,
+        _ if is_claim && payload.len() <= SMALL_CLAIM_BYTES => WriteClass::Small,
         STEP_COST.. => WriteClass::Large,
         _ => WriteClass::Medium,
     };
-    let is_small = payload.len() <= SMALL_WRITE_BYTES;
-    let is_release = estimate.command.map(|command| is_small && command.is_release());
-    Some(WriteCost { bytes, class, is_fixed: estimate.is_fixed, is_release })
+    WriteCost { bytes, class }
 }
 
-/// Returns whether a request only gives up a lease, a lock or a claim.
-pub(super) fn is_release(request: &Request) -> bool {
-    let Request::Write(payload) = request else { return false };
-    payload.len() <= SMALL_WRITE_BYTES
-        && Command::encoded_put_key(payload).is_none()
-        && decode_unstamped(payload).is_some_and(|command| command.is_release())
+/// Returns whether a command is small, and only gives up a lease, a lock or a claim.
+pub(super) fn is_release(command: &EncodedCommand) -> bool {
+    command.properties.purpose == CommandPurpose::Release
+        && command.payload.len() <= SMALL_WRITE_BYTES
 }

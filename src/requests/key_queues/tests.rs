@@ -3,7 +3,7 @@ use crate::base::ids::{BootId, Incarnation, Index, NodeId};
 use crate::base::sync::oneshot::Receiver;
 use crate::error::Result;
 use crate::mvcc::KeyRange;
-use crate::requests::{Request, Response, Submission};
+use crate::requests::{Response, Submission, read};
 use crate::state_machine::txn::{CompareCondition, PutCommand};
 use crate::state_machine::{ClientStamp, Origin, set_origin};
 
@@ -36,7 +36,7 @@ fn bytes(text: &str) -> Bytes {
 }
 
 impl Sample<'_> {
-    fn encode(self) -> BytesMut {
+    fn encode(self) -> EncodedCommand {
         let compares = self.reads.iter().chain(self.writes).map(|key| CompareCondition {
             range: KeyRange::key(bytes(key)),
             operator: CompareOperator::Equal,
@@ -54,7 +54,8 @@ impl Sample<'_> {
             address: Bytes::new(),
         });
         let attempt = Some(Attempt { call: self.number, duration: self.duration, keys: self.keys });
-        Command::Txn(txn).encode_with(&Restriction { client, attempt, ..Restriction::default() })
+        let restriction = Restriction { client, attempt, ..Restriction::default() };
+        EncodedCommand::restricted(&Command::Txn(txn), &restriction)
     }
 }
 
@@ -71,8 +72,12 @@ impl Member {
     }
 
     /// Ends an iteration. Returns the numbers of the calls whose waits have ended.
-    fn iterate(&mut self, ended: Option<Vec<EndedAttempt>>) -> Vec<u64> {
-        for (waiter, turn) in self.queues.end_iteration(self.now, ended) {
+    fn iterate(&mut self, ended: Option<Vec<TransactAttempt>>) -> Vec<u64> {
+        match ended {
+            Some(ended) => ended.into_iter().for_each(|one| self.queues.on_attempt(self.now, one)),
+            None => self.queues.on_state_replaced(self.now),
+        }
+        for (waiter, turn) in self.queues.end_iteration(self.now) {
             waiter.send(Ok(Response::Turn(turn)));
         }
         let ended = self.waiting.extract_if(.., |(_, receiver)| receiver.has_message());
@@ -80,7 +85,7 @@ impl Member {
     }
 
     fn apply(&mut self, sample: Sample<'_>, outcome: AttemptOutcome) -> Vec<u64> {
-        let mut payload = sample.encode();
+        let mut payload = sample.encode().payload;
         let origin = Origin {
             node: NodeId::new(1),
             incarnation: Incarnation::new(1),
@@ -89,7 +94,7 @@ impl Member {
             watermark: 1,
         };
         set_origin(&mut payload, &origin);
-        self.iterate(Some(vec![EndedAttempt {
+        self.iterate(Some(vec![TransactAttempt {
             data: payload.freeze(),
             outcome,
             format: Format::SECOND,
@@ -97,7 +102,7 @@ impl Member {
     }
 
     fn wait(&mut self, sample: Sample<'_>) -> Vec<u64> {
-        let (submission, receiver) = Submission::new(Request::Read, SECOND);
+        let (submission, receiver) = Submission::new(read::Barrier, SECOND);
         let name = (bytes(sample.client), sample.number);
         self.queues.add_waiter(self.now, &name, submission.response);
         self.waiting.push((sample.number, receiver));
@@ -114,9 +119,9 @@ impl Member {
     }
 
     fn holds_back(&mut self, sample: Sample<'_>) -> bool {
-        let mut payload = sample.encode();
-        self.queues.on_write(self.now, 0, &mut payload);
-        payload != sample.encode()
+        let mut command = sample.encode();
+        self.queues.on_write(self.now, 0, &mut command);
+        command.payload != sample.encode().payload
     }
 
     /// Lets a write of this member take `span`.

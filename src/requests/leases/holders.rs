@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::leaving::LeavingKeys;
 use crate::base::ids::{Index, LeaseId};
@@ -13,7 +13,7 @@ use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::txn::TxnCommand;
-use crate::state_machine::{Command, KeyAge, Restriction};
+use crate::state_machine::{Command, EncodedCommand, KeyAge, Restriction};
 
 /// The state that the holders of leases share with the agent.
 ///
@@ -97,8 +97,8 @@ impl PendingDeletion {
         Self { key: Some(key), ..Self::new(command, key_exists) }
     }
 
-    pub fn encode(&self) -> BytesMut {
-        self.command.encode_with(&self.restriction)
+    pub fn encode(&self) -> EncodedCommand {
+        EncodedCommand::restricted(&self.command, &self.restriction)
     }
 }
 
@@ -134,7 +134,7 @@ impl HolderState {
 
     /// Makes the agent delete a key, at its next tick or later.
     pub fn delete_later(&self, pending: PendingDeletion) {
-        let encoded = pending.encode().freeze();
+        let encoded = pending.encode().payload.freeze();
         let bytes = encoded.len();
         if let Some(key) = &pending.key {
             self.leaving.begin_retries(&encoded, key);

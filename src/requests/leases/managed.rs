@@ -19,7 +19,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use self::holds::LeaseHolds;
 use super::holders::{HolderState, ManagedLeaseId, PendingDeletion};
@@ -29,7 +29,7 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
-use crate::state_machine::{CommandResponse, LeaseKeys};
+use crate::state_machine::{CommandResponse, EncodedCommand, LeaseKeys};
 
 pub mod holds;
 #[cfg(test)]
@@ -63,10 +63,10 @@ pub fn renewal_advance(ttl: Duration, min_ttl: Duration) -> Duration {
 }
 
 /// A request to manage a lease, which means to renew it in the background.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LeaseOpening {
     /// The encoded command that grants a new lease, or that renews the lease `adopted`.
-    pub payload: BytesMut,
+    pub command: EncodedCommand,
     /// The existing lease to manage, or `None` if the command grants a new lease.
     pub adopted: Option<LeaseId>,
     /// The scope of a new lease.
@@ -75,6 +75,13 @@ pub struct LeaseOpening {
     pub is_tied: bool,
     /// How much earlier than usual each renewal is due: see [`renewal_advance`].
     pub renewal_advance: Duration,
+}
+
+impl LeaseOpening {
+    /// Moves the opening out, and leaves one with an empty payload.
+    pub fn take(&mut self) -> Self {
+        Self { command: self.command.take(), scope: std::mem::take(&mut self.scope), ..*self }
+    }
 }
 
 /// The result of a [`LeaseOpening`].

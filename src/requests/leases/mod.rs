@@ -37,7 +37,7 @@ use crate::requests::{
     HolderState, LeaseOpened, LeaseOpening, ManagedLease, Response, UnclaimedLease, closing_error,
 };
 use crate::state_machine::lease::LeaseTerms;
-use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection};
+use crate::state_machine::{Command, CommandResponse, EncodedCommand, MAX_RENEWALS, Rejection};
 
 /// A write that the agent makes for leases.
 #[derive(Debug)]
@@ -185,10 +185,10 @@ impl LeaseAgent {
             return;
         }
 
-        let payload = std::mem::take(&mut opening.payload);
+        let command = opening.command.take();
         let opening = Box::new(opening);
         let write = LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), opening };
-        if let Err(error) = writes.push(cx, WriteOwner::Lease(write), payload, deadline) {
+        if let Err(error) = writes.push(cx, WriteOwner::Lease(write), command, deadline) {
             self.managed.free_slot();
             cx.respond(request_id, Response::Failed(error));
         }
@@ -221,8 +221,9 @@ impl LeaseAgent {
         writes: &mut PendingWrites,
         deadline: Instant,
     ) {
-        let payload = Command::Renew { leases: Vec::new(), scope: Bytes::new() }.encode();
-        let pushed = writes.push(cx, WriteOwner::Lease(LeaseWrite::LastTick), payload, deadline);
+        let command =
+            EncodedCommand::new(&Command::Renew { leases: Vec::new(), scope: Bytes::new() });
+        let pushed = writes.push(cx, WriteOwner::Lease(LeaseWrite::LastTick), command, deadline);
         self.awaits_last_tick = pushed.is_ok();
     }
 
@@ -282,7 +283,8 @@ impl LeaseAgent {
         }
         while let Some(deletion) = self.deletions.next_write(writes.oldest_sequence()) {
             let owner = WriteOwner::Lease(LeaseWrite::Deletion(deletion.clone()));
-            let is_accepted = writes.push_internal(cx, owner, (&deletion[..]).into());
+            let command = EncodedCommand::repeated(&deletion, self.deletions.known[&deletion]);
+            let is_accepted = writes.push_internal(cx, owner, command);
             if !is_accepted {
                 // Too many writes are pending. Put the deletion back in the queue, to retry it
                 // later.
@@ -303,9 +305,9 @@ impl LeaseAgent {
             self.next_unsent = numbers.last().expect("the batch is not empty") + 1;
 
             let leases = batch.iter().map(|renewal| (renewal.lease, renewal.grant_index)).collect();
-            let payload = Command::Renew { leases, scope: Bytes::new() }.encode();
+            let command = EncodedCommand::new(&Command::Renew { leases, scope: Bytes::new() });
             let owner = WriteOwner::Lease(LeaseWrite::Renewals(numbers.clone()));
-            if let Err(error) = writes.push(cx, owner, payload, deadline) {
+            if let Err(error) = writes.push(cx, owner, command, deadline) {
                 self.complete_renewals(cx, numbers, &Response::Failed(error));
             }
         }

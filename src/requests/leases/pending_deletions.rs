@@ -29,14 +29,14 @@
 //! are checked before a caller enters a wait queue or claims a job
 //! ([`HolderState::check_pending_deletions`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::error::ErrorKind;
 use crate::requests::{HolderState, Response};
-use crate::state_machine::{CommandResponse, Rejection};
+use crate::state_machine::{CommandProperties, CommandResponse, EncodedCommand, Rejection};
 
 /// The maximum number of deletions that are proposed at a time.
 pub const MAX_PROPOSED: usize = 1024;
@@ -49,7 +49,7 @@ const MAX_PROPOSED_BYTES: usize = 1 << 20;
 pub struct PendingDeletions {
     holders: Arc<HolderState>,
     /// All encoded deletions that are not applied yet.
-    pub known: BTreeSet<Bytes>,
+    pub known: BTreeMap<Bytes, CommandProperties>,
     /// The deletions that are not proposed yet, each with a sequence number. A deletion waits until
     /// all writes below that number have ended.
     waiting: BTreeSet<(u64, Bytes)>,
@@ -61,7 +61,7 @@ impl PendingDeletions {
     pub fn new(holders: &Arc<HolderState>) -> Self {
         Self {
             holders: Arc::clone(holders),
-            known: BTreeSet::new(),
+            known: BTreeMap::new(),
             waiting: BTreeSet::new(),
             proposed_bytes: 0,
         }
@@ -82,8 +82,9 @@ impl PendingDeletions {
     /// `next_sequence` is the sequence number of the next write.
     pub fn add_reported(&mut self, next_sequence: u64) {
         for pending in self.holders.take_deletions() {
-            let deletion = pending.encode().freeze();
-            if self.known.insert(deletion.clone()) {
+            let EncodedCommand { payload, properties, .. } = pending.encode();
+            let deletion = payload.freeze();
+            if self.known.insert(deletion.clone(), properties).is_none() {
                 let min_oldest_sequence = if pending.key_exists { 0 } else { next_sequence };
                 self.waiting.insert((min_oldest_sequence, deletion));
             } else {
@@ -114,7 +115,7 @@ impl PendingDeletions {
         self.proposed_bytes =
             self.proposed_bytes.checked_sub(deletion.len()).expect("the deletion was proposed");
         if applied {
-            let was_known = self.known.remove(&deletion);
+            let was_known = self.known.remove(&deletion).is_some();
             assert!(was_known, "a deletion is applied once");
             self.holders.leaving.end_retries(&deletion);
             self.holders.finish_deletion(deletion.len());

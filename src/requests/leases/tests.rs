@@ -12,6 +12,7 @@ use crate::requests::leases::pending_deletions::MAX_PROPOSED;
 use crate::requests::leases::renewals::MAX_COARSE_LEASES;
 use crate::requests::tests::{AgentTestContext, context};
 use crate::requests::{MAX_PENDING_DELETIONS, ManagedLeaseId};
+use crate::state_machine::EncodedCommand;
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, TxnCommand,
 };
@@ -242,7 +243,7 @@ fn a_deletion_waits_for_the_write_that_may_create_its_key() {
     let mut deletions = Deletions::new();
     let mut cx = context();
     let mut writes = PendingWrites::new();
-    let any_write = || Command::Compact { revision: Revision::new(1) }.encode();
+    let any_write = || EncodedCommand::new(&Command::Compact { revision: Revision::new(1) });
     for deadline in [500, 100, 900] {
         writes.push(&mut cx, WriteOwner::Internal, any_write(), at(deadline)).unwrap();
     }

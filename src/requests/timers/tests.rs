@@ -2,15 +2,14 @@ use std::time::Duration;
 
 use super::*;
 use crate::base::sync::oneshot;
-use crate::requests::{Request, Response, Submission};
+use crate::requests::{Response, Submission, wait};
 use crate::testing::values::at;
 
 #[test]
 fn timers_expire_in_order_and_not_early() {
     let mut timers = Timers::default();
     let receivers = [30, 10, 20, 10].map(|ms| {
-        let (Submission { response, .. }, receiver) =
-            Submission::new(Request::Timer, Duration::MAX);
+        let (Submission { response, .. }, receiver) = Submission::new(wait::Timer, Duration::MAX);
         assert!(timers.add(at(ms), response, 100).is_ok());
         receiver
     });
@@ -29,8 +28,7 @@ fn timers_expire_in_order_and_not_early() {
 fn dropped_timers_are_removed_and_do_not_count_toward_the_limit() {
     let mut timers = Timers::default();
     let mut add = |limit| {
-        let (Submission { response, .. }, receiver) =
-            Submission::new(Request::Timer, Duration::MAX);
+        let (Submission { response, .. }, receiver) = Submission::new(wait::Timer, Duration::MAX);
         timers.add(at(1), response, limit).is_ok().then_some(receiver)
     };
     for _ in 0..10_000 {

@@ -2,11 +2,11 @@ use super::*;
 use crate::base::ids::{NodeId, Revision};
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::requests::tests::{AgentTestContext, context};
-use crate::state_machine::decode_command;
+use crate::state_machine::{Command, decode_command};
 use crate::testing::values::at;
 
-fn payload() -> BytesMut {
-    Command::Compact { revision: Revision::new(1) }.encode()
+fn command() -> EncodedCommand {
+    EncodedCommand::new(&Command::Compact { revision: Revision::new(1) })
 }
 
 /// Returns pending writes of callers. The first expires after 100 ms, and each other 1 ms later.
@@ -15,7 +15,7 @@ fn pending_writes(count: u64) -> (PendingWrites, AgentTestContext) {
     let mut cx = context();
     for id in 0..count {
         let owner = WriteOwner::Caller(RequestId(id));
-        writes.push(&mut cx, owner, payload(), at(100 + id)).unwrap();
+        writes.push(&mut cx, owner, command(), at(100 + id)).unwrap();
     }
     (writes, cx)
 }
@@ -64,7 +64,7 @@ fn a_rejected_batch_does_not_affect_the_sent_writes_between_its_own() {
         writes.next_batch(&mut cx, usize::MAX, |_, _| true);
         writes.on_applied(cx.now, resent + 1, CommandResponse::Postponed);
         writes.resume_postponed(false);
-        writes.push(&mut cx, WriteOwner::Caller(RequestId(3)), payload(), at(100)).unwrap();
+        writes.push(&mut cx, WriteOwner::Caller(RequestId(3)), command(), at(100)).unwrap();
         assert_eq!(next_sequences(&mut writes, &mut cx), [resent + 1, 4]);
         writes.on_batch_rejected();
         let attempts = writes.window.iter().flatten().map(|pending| pending.attempts);
@@ -85,8 +85,8 @@ fn repeated_after(
 }
 
 fn log(writes: &mut PendingWrites, cx: &AgentTestContext, sequence: u64) {
-    let entry = writes.get(sequence).unwrap().payload.clone();
-    writes.on_logged(cx.now, &entry);
+    let origin = header_origin(&writes.get(sequence).unwrap().payload).unwrap();
+    writes.on_logged(cx.now, &origin);
 }
 
 /// LIN-40
@@ -123,17 +123,17 @@ fn one_pending_write_limits_the_writes_after_it() {
     for sequence in 2..=MAX_WINDOW as u64 {
         apply(&mut writes, &cx, sequence);
     }
-    assert!(!writes.push_internal(&mut cx, WriteOwner::Internal, payload()));
+    assert!(!writes.push_internal(&mut cx, WriteOwner::Internal, command()));
     apply(&mut writes, &cx, 1);
-    assert!(writes.push_internal(&mut cx, WriteOwner::Internal, payload()));
+    assert!(writes.push_internal(&mut cx, WriteOwner::Internal, command()));
 }
 
 #[test]
 fn every_write_ends_after_the_maximum_wait() {
     let (mut writes, mut cx) = pending_writes(0);
     let far_deadline = at(0).after(Duration::MAX);
-    writes.push(&mut cx, WriteOwner::Caller(RequestId(1)), payload(), far_deadline).unwrap();
-    writes.push(&mut cx, WriteOwner::Internal, payload(), at(9)).unwrap();
+    writes.push(&mut cx, WriteOwner::Caller(RequestId(1)), command(), far_deadline).unwrap();
+    writes.push(&mut cx, WriteOwner::Internal, command(), at(9)).unwrap();
     writes.next_batch(&mut cx, usize::MAX, |_, _| true);
     cx.now = at(9);
     assert!(cx.start_expiry());
@@ -169,8 +169,8 @@ fn a_refusal_is_unknown_after_an_attempt_that_may_be_applied() {
 #[test]
 fn a_new_member_sends_only_the_writes_of_callers_that_were_never_sent() {
     let (mut writes, mut cx) = pending_writes(3);
-    assert!(writes.push_internal(&mut cx, WriteOwner::Announcement, payload()));
-    writes.push(&mut cx, WriteOwner::Caller(RequestId(4)), payload(), at(100)).unwrap();
+    assert!(writes.push_internal(&mut cx, WriteOwner::Announcement, command()));
+    writes.push(&mut cx, WriteOwner::Caller(RequestId(4)), command(), at(100)).unwrap();
     // The first write is sent, and the log rejects the second one.
     writes.next_batch(&mut cx, 1, |_, _| true);
     writes.next_batch(&mut cx, 1, |_, _| true);

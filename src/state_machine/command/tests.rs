@@ -2,19 +2,24 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
+use bytes::BytesMut;
+
 use super::*;
-use crate::base::codec::decode_all;
+use crate::base::codec::{ByteReader, decode_all};
+use crate::base::codec::{Encode, Malformed};
 use crate::base::format::{Format, FormatRange};
 use crate::error::ErrorKind;
 use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, encoded};
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
+use crate::state_machine::Restriction;
 use crate::state_machine::queue::{
     ClaimRef, JobAck, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy, SlotOffer,
     WorkerRecord,
 };
 use crate::state_machine::reserved::ReservedKind;
-use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
+use crate::state_machine::txn::OpCommand;
+use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget, MAX_ITEMS};
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand, StopStage};
 use crate::state_machine::{Attempt, QueuedKeys};
 use crate::testing::effort::proptest_cases;
@@ -308,7 +313,8 @@ fn restrictions_round_trip() {
     for command in samples() {
         for restriction in restriction_samples() {
             let payload = restricted(&command, &restriction);
-            let is_valid = restriction.client.is_none() || !command.is_for_members();
+            let is_valid =
+                restriction.client.is_none() || command.properties().sender == AllowedSender::Any;
             let expected = is_valid.then(|| (command.clone(), restriction));
             assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)).ok(), expected);
             let proposal = expected.map(|(command, restriction)| (origin(), command, restriction));
@@ -406,10 +412,10 @@ fn a_command_of_format_2_is_invalid_in_format_1_unless_it_is_downgraded() {
     for command in second_format_samples() {
         assert_eq!(decode_command(payload(&command)), Ok((origin(), command.clone())));
         assert_eq!(decode_in_format_1(&command), Err(Malformed { what: "command format" }));
-        if !command.is_from_leader() {
+        if command.properties().sender != AllowedSender::Leader {
             let downgraded = downgrade(&payload(&command), Format::FIRST);
-            assert_eq!(encoded_format(&downgraded), Some(Format::FIRST));
-            assert_eq!(decode_command(downgraded).unwrap().1.format(), Format::FIRST);
+            assert_eq!(header_format(&downgraded), Some(Format::FIRST));
+            assert_eq!(decode_command(downgraded).unwrap().1.properties().format, Format::FIRST);
         }
     }
 }
@@ -445,9 +451,8 @@ fn an_invalid_ttl_is_rejected() {
     assert_eq!(decode_command(payload(&renew(MAX_RENEWALS + 1))), Err(refused));
 }
 
-/// The leader inspects the encoded command, without decoding it.
 #[test]
-fn an_encoded_command_shows_whether_it_reads_the_clock() {
+fn an_encoded_command_has_the_properties_of_its_command() {
     let Command::Job(job) = queue_samples().remove(0) else { panic!("not a job") };
     let nest = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };
     let nested = Command::Txn(nest(OpCommand::Txn(nest(OpCommand::Job(job)))));
@@ -462,20 +467,14 @@ fn an_encoded_command_shows_whether_it_reads_the_clock() {
                     | Command::Claim(_)
                     | Command::ProcessGone { .. }
             );
-        assert_eq!(command.reads_clock(), begins, "{command:?}");
-        assert_eq!(Command::encoded_reads_clock(&payload(&command)), begins, "{command:?}");
-        let target = match &command {
-            Command::Job(job) if job.new_job().is_some() => Some(&job.queue[..]),
-            _ => None,
-        };
-        assert_eq!(Command::encoded_enqueue_target(&payload(&command)), target, "{command:?}");
-        let source =
-            if let Command::Claim(claim) = &command { Some(&claim.queue[..]) } else { None };
-        assert_eq!(Command::encoded_claim_source(&payload(&command)), source, "{command:?}");
+        let encoded = EncodedCommand::new(&command);
+        assert_eq!(encoded.properties.reads_clock(), begins, "{command:?}");
+        let source = if let Command::Claim(claim) = &command { Some(&claim.queue) } else { None };
+        assert_eq!(encoded.workload.claimed_queue(), source, "{command:?}");
         let renews = matches!(command, Command::Renew { .. });
-        assert_eq!(Command::encoded_is_renewal(&payload(&command)), renews, "{command:?}");
+        assert_eq!(encoded.properties.purpose == CommandPurpose::Renewal, renews, "{command:?}");
+        assert_eq!(encoded.decode(), Ok((command, Restriction::default())));
     }
-    assert!(!Command::encoded_reads_clock(&Bytes::new()));
 }
 
 #[test]
@@ -483,14 +482,17 @@ fn an_encoded_put_shows_its_key_unless_it_is_long_or_truncated() {
     for command in samples() {
         let key = if let Command::Put(put) = &command { Some(&put.key[..]) } else { None };
         let key = key.filter(|key| key.len() < 128);
-        assert_eq!(Command::encoded_put_key(&payload(&command)), key, "{command:?}");
+        assert_eq!(put_key_hint(&payload(&command)), key, "{command:?}");
+        let has_value =
+            key.is_some() && matches!(&command, Command::Put(put) if !put.value.is_empty());
+        assert_eq!(is_put_with_value(&payload(&command)), has_value, "{command:?}");
     }
     let longest = payload(&put(&[b'k'; 127], b"", 0, false));
-    assert_eq!(Command::encoded_put_key(&longest), Some(&[b'k'; 127][..]));
+    assert_eq!(put_key_hint(&longest), Some(&[b'k'; 127][..]));
     for len in 0..COMMAND_HEADER_BYTES + 2 + 127 {
-        assert_eq!(Command::encoded_put_key(&longest[..len]), None);
+        assert_eq!(put_key_hint(&longest[..len]), None);
     }
-    assert_eq!(Command::encoded_put_key(&payload(&put(&[b'k'; 128], b"v", 0, false))), None);
+    assert_eq!(put_key_hint(&payload(&put(&[b'k'; 128], b"v", 0, false))), None);
 }
 
 /// An operation can take four bytes in the log and hundreds in memory.

@@ -12,7 +12,6 @@ pub use self::health::QueueCounts;
 use self::health::StuckQueueSearch;
 pub(super) use self::ready::{ReadyJobs, ReadyRetry};
 use super::allowance::ErrorAllowance;
-use super::attempts::AttemptLog;
 use super::hand_over::HAND_OVER_TAG;
 use super::ordering::OrderingIndex;
 use super::record::{
@@ -22,6 +21,7 @@ use super::record::{
 use super::workers::{QueueWorkers, Worker};
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Position};
+use crate::state_machine::effect::{Effect, EffectLog};
 
 /// How long an expired record may stay, so that one tick deletes many of them.
 const EXPIRY_DELAY_MS: u64 = 1_000;
@@ -52,19 +52,14 @@ pub struct JobIndex {
     /// The keys of the claim records. A short key needs no allocation.
     claims: BTreeMap<ClaimOrder, SmallVec<[u8; 64]>>,
     allowance: ErrorAllowance,
-    /// The number of jobs that have become claimable since [`take_arrivals`](Self::take_arrivals),
-    /// for the queues that have ready jobs. It is local to this member, and affects no command.
-    arrivals: BTreeMap<Bytes, usize>,
-    /// See [`take_claim_ends`](Self::take_claim_ends). Nothing is collected before its first call.
-    claim_ends: Option<BTreeMap<LeaseId, Revision>>,
     /// The sums of the counts of all queues.
     totals: QueueCounts,
     unclaimed: StuckQueueSearch,
     /// The queues with a free slot in which the current entry has made a job claimable.
     supplied: BTreeSet<Bytes>,
-    /// See [`take_changed_workers`](Self::take_changed_workers). It is local to this member.
-    changed_workers: Option<BTreeSet<(Bytes, LeaseId)>>,
-    pub attempts: AttemptLog,
+    pub(in crate::state_machine) effects: EffectLog,
+    /// See [`StateMachine::set_reporting`](crate::state_machine::StateMachine::set_reporting).
+    pub(in crate::state_machine) is_reporting: bool,
 }
 
 /// Sorts claims by the request that has made them.
@@ -202,9 +197,9 @@ impl JobIndex {
         if state == JobState::Ready {
             queue.ready.insert(job.id, stored.record);
             if queue.workers.has_free_slot() && !self.supplied.contains(job.queue) {
-                self.supplied.insert(Bytes::copy_from_slice(job.queue));
+                self.supplied.insert(self.shared_directory(job.queue));
             }
-            *entry(&mut self.arrivals, job.queue) += 1;
+            self.note_ready_jobs(job.queue, 1);
         }
     }
 
@@ -280,7 +275,6 @@ impl JobIndex {
         if state == JobState::Ready {
             queue.ready.remove(job.id, stored.record);
             if queue.ready.is_empty() {
-                self.arrivals.remove(job.queue);
                 self.unclaimed.forget(job.queue);
             }
         }
@@ -306,18 +300,29 @@ impl JobIndex {
     fn resume(&mut self, directory: &[u8], remove: impl FnOnce(&mut QueueIndex)) {
         let queue = self.queues.get_mut(directory).expect("the key is in the index");
         remove(queue);
-        if !queue.ready.is_empty() {
-            *entry(&mut self.arrivals, directory) = queue.ready.len();
-            self.supplied.insert(Bytes::copy_from_slice(directory));
-        }
+        let ready = queue.ready.len();
         if queue.is_unused() {
             self.queues.remove(directory);
+        } else if ready > 0 {
+            self.note_ready_jobs(directory, ready);
+            self.supplied.insert(self.shared_directory(directory));
         }
     }
 
-    /// Returns the queues in which jobs have become ready since the last call, and how many jobs.
-    pub fn take_arrivals(&mut self) -> BTreeMap<Bytes, usize> {
-        std::mem::take(&mut self.arrivals)
+    /// Returns a copy of a directory, which needs no allocation while its queue is in use.
+    pub(super) fn shared_directory(&self, directory: &[u8]) -> Bytes {
+        let known = self.queues.get_key_value(directory);
+        known.map_or_else(|| Bytes::copy_from_slice(directory), |(known, _)| known.clone())
+    }
+
+    fn note_ready_jobs(&mut self, directory: &[u8], added: usize) {
+        match self.effects.last_mut() {
+            Some(Effect::JobsReady { queue, count }) if queue == directory => *count += added,
+            _ => {
+                let queue = self.shared_directory(directory);
+                self.effects.push(|| Effect::JobsReady { queue, count: added });
+            }
+        }
     }
 
     pub(in crate::state_machine) fn take_supplied_queues(&mut self) -> BTreeSet<Bytes> {
@@ -325,35 +330,16 @@ impl JobIndex {
     }
 
     pub(super) fn note_worker_change(&mut self, queue: &[u8], lease: LeaseId) {
-        if let Some(changed) = &mut self.changed_workers {
-            changed.insert((Bytes::copy_from_slice(queue), lease));
-        }
-    }
-
-    /// Returns the queues and the leases of the workers that have received a job, or whose slots
-    /// have changed, since the last call.
-    ///
-    /// The first call returns `None`, because any worker of an earlier state can have changed.
-    pub fn take_changed_workers(&mut self) -> Option<BTreeSet<(Bytes, LeaseId)>> {
-        self.changed_workers.replace(BTreeSet::new())
+        let queue = self.shared_directory(queue);
+        self.effects.push(|| Effect::WorkerChanged { queue, lease });
     }
 
     /// Notes that a key was deleted at `revision`. A key with a lease counts as a claim, because
     /// any other one is deleted here only when its lease ends.
     pub(super) fn note_deletion(&mut self, before: &KeyValue, revision: Revision) {
-        if let Some(ends) = &mut self.claim_ends
-            && before.lease().is_some()
-        {
-            ends.insert(before.lease_or_zero(), revision);
+        if let Some(lease) = before.lease() {
+            self.effects.push(|| Effect::ClaimEnded { lease, revision });
         }
-    }
-
-    /// Returns the leases of the claims that have ended since the last call, each with the revision
-    /// of its last end.
-    ///
-    /// The first call returns `None`, because any claim of an earlier state can have ended.
-    pub fn take_claim_ends(&mut self) -> Option<BTreeMap<LeaseId, Revision>> {
-        self.claim_ends.replace(BTreeMap::new())
     }
 
     /// Returns whether any queue has a job that is not done, or keeps an outcome.
@@ -503,12 +489,10 @@ impl PartialEq for JobIndex {
             claims,
             allowance,
             totals,
-            arrivals: _,
-            claim_ends: _,
             unclaimed: _,
             supplied: _,
-            changed_workers: _,
-            attempts: _,
+            effects: _,
+            is_reporting: _,
         } = self;
         (queues, deadlines, claims) == (&other.queues, &other.deadlines, &other.claims)
             && *with_dead_letters == other.with_dead_letters

@@ -43,7 +43,7 @@ mod workers;
 
 use bytes::Bytes;
 
-pub use self::attempts::{AttemptResult, EndedAttempt};
+pub use self::attempts::{AttemptResult, JobAttempt};
 pub use self::claim::{
     ClaimCommand, ClaimResponse, ClaimedJob, JobAck, MAX_BATCH_BYTES, MAX_BATCH_JOBS,
     SMALL_CLAIM_BYTES,

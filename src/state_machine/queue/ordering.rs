@@ -14,16 +14,16 @@ use crate::mvcc::Position;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct OrderingIndex {
     /// The jobs that are neither dead nor done.
-    unfinished: JobsByTurn,
+    unfinished: JobsByRank,
     /// The coalescing dead letters. Each key has at most one.
-    dead: JobsByTurn,
+    dead: JobsByRank,
 }
 
-type JobsByTurn = BTreeMap<TurnOrder, KeyedJob>;
+type JobsByRank = BTreeMap<OrderingRank, KeyedJob>;
 
-/// Sorts jobs by their ordering key, and then by their turn.
+/// Sorts jobs by their ordering key, and then by their position.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct TurnOrder {
+struct OrderingRank {
     key: Bytes,
     joined_at: Position,
     /// The position of the record itself. Only the records of a converted backup can need it to
@@ -49,21 +49,25 @@ impl OrderingIndex {
         record: &JobRecord,
         written_at: Position,
     ) {
-        let Some(turn) = &record.options.turn else { return };
-        let Some(jobs) = self.jobs_in(state, turn.coalesces) else { return };
+        let Some(terms) = &record.options.ordering else { return };
+        let Some(jobs) = self.jobs_in(state, terms.coalesces) else { return };
         // Copy the key, so that the index does not keep a log entry or a page of records alive.
-        let key = Bytes::copy_from_slice(&turn.key);
-        let job = KeyedJob { id: id.into(), state, coalesces: turn.coalesces };
-        jobs.insert(TurnOrder { key, joined_at: turn.joined_at, written_at }, job);
+        let key = Bytes::copy_from_slice(&terms.key);
+        let job = KeyedJob { id: id.into(), state, coalesces: terms.coalesces };
+        jobs.insert(OrderingRank { key, joined_at: terms.joined_at, written_at }, job);
     }
 
     pub(super) fn remove(&mut self, state: JobState, record: &JobRecord, written_at: Position) {
-        let Some(turn) = &record.options.turn else { return };
-        let Some(jobs) = self.jobs_in(state, turn.coalesces) else { return };
-        jobs.remove(&TurnOrder { key: turn.key.clone(), joined_at: turn.joined_at, written_at });
+        let Some(terms) = &record.options.ordering else { return };
+        let Some(jobs) = self.jobs_in(state, terms.coalesces) else { return };
+        jobs.remove(&OrderingRank {
+            key: terms.key.clone(),
+            joined_at: terms.joined_at,
+            written_at,
+        });
     }
 
-    fn jobs_in(&mut self, state: JobState, coalesces: bool) -> Option<&mut JobsByTurn> {
+    fn jobs_in(&mut self, state: JobState, coalesces: bool) -> Option<&mut JobsByRank> {
         match state {
             JobState::Dead => coalesces.then_some(&mut self.dead),
             JobState::Done => None,
@@ -88,10 +92,10 @@ impl OrderingIndex {
 }
 
 fn jobs_of<'a>(
-    jobs: &'a JobsByTurn,
+    jobs: &'a JobsByRank,
     key: &Bytes,
 ) -> impl DoubleEndedIterator<Item = &'a KeyedJob> + use<'a> {
-    let bound = |at| TurnOrder { key: key.clone(), joined_at: at, written_at: at };
+    let bound = |at| OrderingRank { key: key.clone(), joined_at: at, written_at: at };
     let last = (Revision::new(u64::MAX), u32::MAX);
     jobs.range(bound(Position::default())..=bound(last)).map(|(_, job)| job)
 }

@@ -228,13 +228,13 @@ pub struct JobRecord {
 pub struct JobOptions {
     /// The number of bytes at the start of the stored value that are metadata.
     pub metadata_bytes: u16,
-    pub turn: Option<KeyTurn>,
+    pub ordering: Option<KeyOrdering>,
     pub outcome: Option<OutcomeTerms>,
 }
 
-/// The turn of a job among the jobs with its ordering key.
+/// The position of a job among the jobs with its ordering key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyTurn {
+pub struct KeyOrdering {
     pub key: Bytes,
     /// When the job has joined the key. A job that replaces another one inherits this.
     pub joined_at: Position,
@@ -344,8 +344,8 @@ pub struct RetryPolicy {
 }
 
 impl_encode!(struct JobRecord { order, attempts, id_window, since, until, claim; skip options });
-impl_encode!(struct JobOptions { metadata_bytes, turn, outcome });
-impl_encode!(struct KeyTurn { key, joined_at, coalesces, is_superseded });
+impl_encode!(struct JobOptions { metadata_bytes, ordering, outcome });
+impl_encode!(struct KeyOrdering { key, joined_at, coalesces, is_superseded });
 impl_encode!(struct OutcomeTerms { enqueued_at, ttl });
 impl_encode!(struct StartRecord { time, backoff_until });
 impl_encode!(struct OutcomeRecord { ending, until });
@@ -395,15 +395,15 @@ impl JobRecord {
     }
 
     pub fn ordering_key(&self) -> Option<&Bytes> {
-        self.options.turn.as_ref().map(|turn| &turn.key)
+        self.options.ordering.as_ref().map(|terms| &terms.key)
     }
 
     pub(super) fn coalesces(&self) -> bool {
-        self.options.turn.as_ref().is_some_and(|turn| turn.coalesces)
+        self.options.ordering.as_ref().is_some_and(|terms| terms.coalesces)
     }
 
     pub fn is_superseded(&self) -> bool {
-        self.options.turn.as_ref().is_some_and(|turn| turn.is_superseded)
+        self.options.ordering.as_ref().is_some_and(|terms| terms.is_superseded)
     }
 
     /// Returns the key of the reason for the last failure of `job`, which has this record.
@@ -414,10 +414,10 @@ impl JobRecord {
     /// Returns what stands for `id` in the keys of the job's error and of its failures.
     ///
     /// A coalescing job keeps its error when it is replaced and gets another id. The error may be
-    /// only on disk and cannot be moved, so its key is named after the job's turn.
+    /// only on disk and cannot be moved, so its key is named after the job's position.
     pub(super) fn error_name(&self, id: &[u8]) -> JobId {
-        match &self.options.turn {
-            Some(KeyTurn { coalesces: true, joined_at: (revision, change), .. }) => {
+        match &self.options.ordering {
+            Some(KeyOrdering { coalesces: true, joined_at: (revision, change), .. }) => {
                 JobId::from_slice(format!("~{:x}+{change:x}", revision.get()).as_bytes())
             }
             _ => JobId::from_slice(id),

@@ -1,7 +1,7 @@
 //! The transitions of jobs. Each transition changes a few keys, in logarithmic time.
 //!
 //! A transition first *takes* the record of its job, which removes the job from the index. It ends
-//! with `wait` if the job will run again, and otherwise with `pass_turn`.
+//! with `wait` if the job will run again, and otherwise with `unblock_next`.
 
 mod slots;
 mod start_times;
@@ -14,7 +14,7 @@ use super::claim::max_claimed_jobs;
 use super::index::{JobIndex, StoredRecord};
 use super::ordering::{KeyState, KeyedJob};
 use super::record::{
-    ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyTurn,
+    ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyOrdering,
     OutcomeRecord, OutcomeTerms, StartRecord, WorkerRecord, all_jobs, receipt, worker_name,
 };
 use super::{
@@ -203,7 +203,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     fn new_record(&self, new: &NewJob) -> JobRecord {
         let position = self.step.next_position();
         let (enqueued_at, _) = position;
-        let turn = new.ordering.as_ref().map(|terms| KeyTurn {
+        let ordering = new.ordering.as_ref().map(|terms| KeyOrdering {
             key: terms.key.clone(),
             joined_at: position,
             coalesces: terms.coalesces,
@@ -215,7 +215,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             // A generated id need not stay in use, because no caller can enqueue it again.
             id_window: if new.id.is_empty() { 0 } else { new.id_window },
             until: self.end_of(new.delay),
-            options: JobOptions { metadata_bytes: new.metadata_bytes, turn, outcome },
+            options: JobOptions { metadata_bytes: new.metadata_bytes, ordering, outcome },
             ..JobRecord::default()
         }
     }
@@ -255,8 +255,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let Some(dead) = self.index.ordering(queue).dead_letter(key).cloned() else { return };
         let job = JobKey { queue, id: &dead.id };
         let mut record = self.get(job, JobState::Dead).expect("the index has only live records");
-        if let Some(turn) = record.options.turn.as_mut().filter(|turn| !turn.is_superseded) {
-            turn.is_superseded = true;
+        if let Some(terms) = record.options.ordering.as_mut().filter(|terms| !terms.is_superseded) {
+            terms.is_superseded = true;
             self.put_record(job, JobState::Dead, &record, NO_LEASE);
         }
     }
@@ -317,11 +317,11 @@ impl<'s, 'a> JobStep<'s, 'a> {
     }
 
     fn ack(&mut self, job: JobKey<'_>, record: JobRecord, result: &[u8]) {
-        self.index.attempts.record(self.now, job, &record, AttemptResult::Done);
+        self.index.note_attempt(self.now, job, &record, AttemptResult::Done);
         self.index.record_duration(job.queue, self.now.saturating_sub(record.since));
         self.delete_data(job, &record);
         self.put_outcome(job, &record, Some(JobEnding::Done), result);
-        self.pass_turn(job.queue, &record);
+        self.unblock_next(job.queue, &record);
         if record.id_window > 0 {
             let until = self.end_of(record.id_window.into());
             self.enter(job, JobState::Done, JobRecord { until, ..record });
@@ -331,7 +331,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     /// Ends a claim without counting an attempt. Without a delay, the job keeps its position
     /// and its age.
     fn release(&mut self, job: JobKey<'_>, mut record: JobRecord, delay: u64) {
-        self.index.attempts.record(self.now, job, &record, AttemptResult::Released);
+        self.index.note_attempt(self.now, job, &record, AttemptResult::Released);
         record.until = self.end_of(delay);
         let newer = self.merge_with_next(job, &mut record);
         let job = JobKey { id: newer.as_deref().unwrap_or(job.id), ..job };
@@ -351,13 +351,13 @@ impl<'s, 'a> JobStep<'s, 'a> {
         self.put_data(JobPart::Error, &record.error_key(job), reason);
         if is_permanent || record.attempts >= policy.max_attempts {
             let result = AttemptResult::Dead { id: job.id.into(), reason: reason.into() };
-            self.index.attempts.record(self.now, job, &record, result);
+            self.index.note_attempt(self.now, job, &record, result);
             record.until = self.end_of(policy.dead_letter_ttl.into());
             self.put_outcome(job, &record, Some(JobEnding::Dead), reason);
             self.delete_failures(job, &record);
             self.put_dead_letter(job, record);
         } else {
-            self.index.attempts.record(self.now, job, &record, AttemptResult::Failed);
+            self.index.note_attempt(self.now, job, &record, AttemptResult::Failed);
             record.until = self.end_of(policy.backoff(&record));
             let newer = self.merge_with_next(job, &mut record);
             self.wait(JobKey { id: newer.as_deref().unwrap_or(job.id), ..job }, record);
@@ -377,14 +377,14 @@ impl<'s, 'a> JobStep<'s, 'a> {
     }
 
     fn put_dead_letter(&mut self, job: JobKey<'_>, mut record: JobRecord) {
-        if let Some(turn) = record.options.turn.as_mut().filter(|turn| turn.coalesces) {
+        if let Some(terms) = record.options.ordering.as_mut().filter(|terms| terms.coalesces) {
             let ordering = self.index.ordering(job.queue);
-            turn.is_superseded = ordering.first(&turn.key).is_some();
-            if let Some(older) = ordering.dead_letter(&turn.key).cloned() {
+            terms.is_superseded = ordering.first(&terms.key).is_some();
+            if let Some(older) = ordering.dead_letter(&terms.key).cloned() {
                 self.cancel(JobKey { id: &older.id, ..job });
             }
         }
-        self.pass_turn(job.queue, &record);
+        self.unblock_next(job.queue, &record);
         self.enter(job, JobState::Dead, record);
     }
 
@@ -395,7 +395,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let found = self.find(job).filter(|(state, _)| *state != JobState::Done);
         let Some((state, record)) = found else { return false };
         if state == JobState::Claimed {
-            self.index.attempts.record(self.now, job, &record, AttemptResult::Cancelled);
+            self.index.note_attempt(self.now, job, &record, AttemptResult::Cancelled);
             self.close_slot(job, WorkerVerdict::None);
         }
         self.take(job, state);
@@ -404,7 +404,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         // A dead letter has its outcome already, and holds up no other job.
         if state.is_unfinished() {
             self.put_outcome(job, &record, Some(JobEnding::Cancelled), b"");
-            self.pass_turn(job.queue, &record);
+            self.unblock_next(job.queue, &record);
         }
         true
     }
@@ -432,9 +432,9 @@ impl<'s, 'a> JobStep<'s, 'a> {
         self.put_outcome(job, &dead, None, b"");
         let mut record = JobRecord { attempts: 0, until: 0, ..dead };
         let mut key = KeyState::default();
-        if let Some(turn) = &mut record.options.turn {
-            turn.joined_at = self.step.next_position();
-            key = self.index.ordering(job.queue).state_of(&turn.key);
+        if let Some(terms) = &mut record.options.ordering {
+            terms.joined_at = self.step.next_position();
+            key = self.index.ordering(job.queue).state_of(&terms.key);
         }
         self.join_key(job, record, &key);
     }
@@ -519,8 +519,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
-    /// Unblocks the next job with the ordering key of a job that has `ended`, if its turn has come.
-    fn pass_turn(&mut self, queue: &[u8], ended: &JobRecord) {
+    /// Unblocks the next job with the ordering key of a job that has `ended`, if it is first now.
+    fn unblock_next(&mut self, queue: &[u8], ended: &JobRecord) {
         let first = ended.ordering_key().and_then(|key| self.index.ordering(queue).first(key));
         let Some(next) = first.filter(|next| next.state == JobState::Blocked).cloned() else {
             return;

@@ -7,7 +7,7 @@ use std::convert::identity;
 
 use proptest::prelude::*;
 
-use super::record::{ClaimTerms, JobOptions, JobOrder, KeyTurn, OutcomeTerms};
+use super::record::{ClaimTerms, JobOptions, JobOrder, KeyOrdering, OutcomeTerms};
 use super::*;
 use crate::base::entry::{Entry, EntryKind};
 use crate::base::ids::{BootId, Incarnation, NodeId};
@@ -246,8 +246,8 @@ impl QueueTester {
     fn assert_each_key_blocks_all_but_its_oldest_job(&self) {
         let mut keys = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (_, state, record) in self.records() {
-            if let Some(turn) = record.options.turn.filter(|_| state.is_unfinished()) {
-                keys.entry(turn.key).or_default().insert(turn.joined_at, state);
+            if let Some(terms) = record.options.ordering.filter(|_| state.is_unfinished()) {
+                keys.entry(terms.key).or_default().insert(terms.joined_at, state);
             }
         }
         for states in keys.values() {
@@ -361,7 +361,7 @@ fn the_largest_record_stays_in_memory() {
         claim: Some(ClaimTerms { tag: u64::MAX, policy, waited: MAX_CLOCK_MS }),
         options: JobOptions {
             metadata_bytes: u16::MAX,
-            turn: Some(KeyTurn { key, joined_at: position, ..KeyTurn::default() }),
+            ordering: Some(KeyOrdering { key, joined_at: position, ..KeyOrdering::default() }),
             outcome: Some(OutcomeTerms { enqueued_at: revision, ttl: u32::MAX }),
         },
     };

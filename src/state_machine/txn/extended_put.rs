@@ -26,7 +26,6 @@ pub struct ExtendedPutCommand {
     pub put: PutCommand,
 }
 
-// `ttl` must be the first field, because `Command::encoded_reads_clock` reads it without decoding.
 impl_encode!(struct ExtendedPutCommand { ttl, scope, if_absent, put });
 
 impl ExtendedPutCommand {

@@ -266,6 +266,13 @@ impl PutCommand {
         let lease = LeaseId::new(0);
         Self { key, value, lease, prev: false, ignore_value: false, ignore_lease: false }
     }
+
+    /// Returns the oldest format that has all options of this put.
+    pub(super) fn format(&self) -> Format {
+        // List every field, so that a new option fails to compile here.
+        let Self { key: _, value: _, lease: _, prev: _, ignore_value: _, ignore_lease: _ } = self;
+        Format::FIRST
+    }
 }
 
 impl TxnCommand {
@@ -294,12 +301,13 @@ impl TxnCommand {
         })
     }
 
-    /// See [`Command::format`](super::Command::format).
+    /// Returns the oldest format that has all operations with their options.
     pub(super) fn format(&self) -> Format {
         let formats = self.success.iter().chain(&self.failure).map(|op| match op {
+            OpCommand::Put(put) => put.format(),
             OpCommand::Txn(nested) => nested.format(),
             OpCommand::Job(job) => job.format(),
-            OpCommand::Put(_) | OpCommand::Range(_) | OpCommand::Delete(_) => Format::FIRST,
+            OpCommand::Range(_) | OpCommand::Delete(_) => Format::FIRST,
         });
         formats.max().unwrap_or(Format::FIRST)
     }

@@ -40,12 +40,12 @@ impl PutCommand {
 
     /// Writes the new version. Returns the previous key-value pair if it is requested.
     fn run(&self, step: &mut ChangeStep<'_>) -> Option<KeyValue> {
-        let keeps = self.ignore_value || self.ignore_lease;
-        let kept = if keeps { step.view().get(&self.key) } else { None };
+        let Self { ref key, ref value, lease, prev, ignore_value, ignore_lease } = *self;
+        let kept = if ignore_value || ignore_lease { step.view().get(key) } else { None };
         let kept = kept.as_ref();
-        let value = kept.filter(|_| self.ignore_value).map_or(self.value.as_ref(), KeyValue::value);
-        let lease = kept.filter(|_| self.ignore_lease).map_or(self.lease, KeyValue::lease_or_zero);
-        step.put(&self.key, value, lease).filter(|_| self.prev)
+        let value = kept.filter(|_| ignore_value).map_or(value.as_ref(), KeyValue::value);
+        let lease = kept.filter(|_| ignore_lease).map_or(lease, KeyValue::lease_or_zero);
+        step.put(key, value, lease).filter(|_| prev)
     }
 
     pub(in super::super) fn apply(

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{CompareTarget, OpCommand, PutCommand, TxnCommand};
-use crate::mvcc::{KeyRange, KeyValue, MvccView, Position, Record, VALUE_BATCH_BYTES};
+use super::{OpCommand, PutCommand, TxnCommand};
+use crate::mvcc::{KeyValue, MvccView, Position, Record, VALUE_BATCH_BYTES};
 
 /// The values that a transaction's current step needs from disk, and the results of comparing the
 /// values that were already read.
@@ -99,22 +99,6 @@ impl StubValues {
 }
 
 impl TxnCommand {
-    /// Appends the keys whose values the transaction can need, in any branch and at any depth.
-    pub(in super::super) fn collect_needed(&self, ranges: &mut Vec<KeyRange>) {
-        let compared = self
-            .compares
-            .iter()
-            .filter(|compare| matches!(compare.target, CompareTarget::Value(_)));
-        ranges.extend(compared.map(|compare| compare.range.clone()));
-        for op in self.success.iter().chain(&self.failure) {
-            match op {
-                OpCommand::Put(put) if put.ignore_value => ranges.push(KeyRange::key(&put.key)),
-                OpCommand::Txn(nested) => nested.collect_needed(ranges),
-                _ => {}
-            }
-        }
-    }
-
     /// Requests the current values for the puts with `ignore_value` in the chosen branches.
     pub(super) fn want_kept(
         &self,

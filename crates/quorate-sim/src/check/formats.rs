@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, SentEnvelope, is_open};
 use crate::node::SimNode;
-use quorate::internals::{Core, EntryKind, TRIAL_FORMAT, encoded_format, encoded_raise};
+use quorate::internals::{Core, EntryKind, TRIAL_FORMAT, header_format, raised_format};
 use quorate::{Format, FormatRange, Index, NodeId};
 
 /// Checks the use of formats.
@@ -54,10 +54,10 @@ impl FormatChecker {
         let scanned = self.scanned.insert(node, view.last().index).unwrap_or_default();
         let new = view.log.entries.iter_from(scanned.next().get());
         for entry in new.filter(|entry| entry.kind == EntryKind::Normal) {
-            if encoded_raise(&entry.data).is_some() {
+            if raised_format(&entry.data).is_some() {
                 self.last_raise = self.last_raise.max(Some(entry.index));
             }
-            if encoded_format(&entry.data) > Some(self.newest) {
+            if header_format(&entry.data) > Some(self.newest) {
                 return Err(self.too_early(&format!("entry {}", entry.index)));
             }
         }

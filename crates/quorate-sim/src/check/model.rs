@@ -123,8 +123,8 @@ impl Model {
         if put.lease.get() > 0 && !self.leases.get(&put.lease).is_some_and(is_in_scope) {
             return Err(CallError::Other);
         }
-        let keeps = put.ignore_value || put.ignore_lease;
-        let is_missing = keeps && self.get(&put.key, self.revision).is_none();
+        let PutCommand { ref key, value: _, lease: _, prev: _, ignore_value, ignore_lease } = *put;
+        let is_missing = (ignore_value || ignore_lease) && self.get(key, self.revision).is_none();
         if is_missing { Err(CallError::KeyNotFound) } else { Ok(()) }
     }
 

@@ -34,7 +34,7 @@ use self::calls::AppliedWrite;
 use self::clients::{ReplayedClients, remove_page_limits};
 use self::jobs::{REBUILD_INTERVAL, changes_jobs};
 use super::announcements::AnnouncedFormats;
-use super::jobs::{ReferenceJobs, StoredJobs, TurnChecker};
+use super::jobs::{OrderingChecker, ReferenceJobs, StoredJobs};
 use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
@@ -53,7 +53,7 @@ pub struct Replay {
     pub model: Model,
     pub jobs: ReferenceJobs,
     stored_jobs: StoredJobs,
-    turns: TurnChecker,
+    turns: OrderingChecker,
     pub clients: ReplayedClients,
     /// The newest entry that is not upkeep of the cluster, even if it had no effect.
     pub last_request: Option<LoggedRequest>,

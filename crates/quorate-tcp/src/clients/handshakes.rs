@@ -25,30 +25,30 @@ impl HandshakeQueue {
     }
 
     /// Waits until the handshakes that queued earlier have begun.
-    pub(super) async fn wait_for_turn(&self) -> HandshakeTurn<'_> {
+    pub(super) async fn acquire(&self) -> HandshakePermit<'_> {
         let permit = self.turns.acquire().await.expect("the semaphore is never closed");
-        HandshakeTurn { permit, threads: &self.threads }
+        HandshakePermit { permit, threads: &self.threads }
     }
 }
 
-pub(super) struct HandshakeTurn<'a> {
+pub(super) struct HandshakePermit<'a> {
     permit: SemaphorePermit<'a>,
     threads: &'a Semaphore,
 }
 
-impl HandshakeTurn<'_> {
+impl HandshakePermit<'_> {
     pub(super) async fn run<T>(self, handshake: impl Future<Output = T>) -> T {
         let threads = self.threads;
-        let mut turn = Some(self.permit);
+        let mut permit = Some(self.permit);
         let mut handshake = pin!(handshake);
         let mut thread = pin!(threads.acquire());
         poll_fn(|context| {
             let thread_permit = ready!(thread.as_mut().poll(context));
-            let turn_permit = turn.take();
+            let held = permit.take();
             thread.set(threads.acquire());
             let result = handshake.as_mut().poll(context);
             drop(thread_permit);
-            drop(turn_permit);
+            drop(held);
             result
         })
         .await
@@ -76,7 +76,7 @@ mod tests {
                 }
                 order.borrow_mut().push(name);
             };
-            queue.wait_for_turn().await.run(handshake).await;
+            queue.acquire().await.run(handshake).await;
         };
         let (answer, input) = oneshot::channel();
         let mut begun = Box::pin(run("begun", Some(input)));

@@ -82,7 +82,7 @@ impl ClientPort {
         loop {
             // Accept no new connection while handshakes are waiting to begin. A burst then stays in
             // the operating system's backlog, and does not displace handshakes in progress.
-            drop(self.handshakes.wait_for_turn().await);
+            drop(self.handshakes.acquire().await);
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 _ = &mut halted => break,
@@ -186,13 +186,13 @@ impl ClientPort {
         };
         socket.readable().await.ok()?;
         let files = tls.read_files().await;
-        let turn = self.handshakes.wait_for_turn().await;
+        let permit = self.handshakes.acquire().await;
         // Skip the handshake if the client has closed the socket. Under overload, clients often
         // give up before they reach the front of the queue.
         if socket.has_ended().await {
             return None;
         }
-        match turn.run(tls.accept_with(files, socket)).await {
+        match permit.run(tls.accept_with(files, socket)).await {
             Ok((stream, certificate)) => {
                 Some(AcceptedConnection { connection: Box::new(stream), certificate })
             }

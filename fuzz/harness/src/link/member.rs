@@ -21,9 +21,9 @@ use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
 use quorate::internals::{
     ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, Command, CommandResponse,
-    EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream, Lookup,
-    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TRIAL_FORMAT,
-    TurnQuery, TxnCommand,
+    EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream,
+    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Request, Response,
+    TRIAL_FORMAT, TurnQuery, TxnCommand, encode_lookup, read, wait,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -246,7 +246,7 @@ impl ForgedClient {
                 ClientFrame::Lookup {
                     id,
                     timeout,
-                    lookup: lookup(input).map(|lookup| lookup.encode()),
+                    lookup: lookup(input).as_ref().and_then(encode_lookup),
                 }
             }
             _ => ClientFrame::Write(self.write(input)),
@@ -274,7 +274,7 @@ fn timeout(input: &mut CaseReader<'_>) -> Duration {
     Duration::from_nanos(input.number().wrapping_sub(1))
 }
 
-fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
+fn lookup(input: &mut CaseReader<'_>) -> Option<Request> {
     let kind = input.byte();
     let mut draw = StepDecoder { input, window: REVISION_WINDOW };
     let flag = draw.input.flag();
@@ -288,10 +288,11 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
     let filter = |scope| LeaseFilter { scope, owner: flag.then(|| "other".into()), keys: None };
     Some(match kind % 16 {
         0 => return None,
-        1 => Lookup::Lease { lease: draw.lease(), filter: filter(draw.scope()), with_keys: flag },
-        2 => Lookup::Leases { filter: filter(draw.scope()), after: LeaseId::new(number) },
-        3 => Lookup::Attributes(draw.range()),
-        4 => Lookup::Keys { txn: draw.txn(1), freshness },
+        1 => read::Lease { lease: draw.lease(), filter: filter(draw.scope()), with_keys: flag }
+            .into(),
+        2 => read::Leases { filter: filter(draw.scope()), after: LeaseId::new(number) }.into(),
+        3 => read::Attributes { range: draw.range() }.into(),
+        4 => read::Keys { txn: draw.txn(1), freshness }.into(),
         5 => {
             let range = draw.range();
             let after = flag.then(|| draw.key());
@@ -301,46 +302,52 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
             let at = (number > 0).then_some(revision);
             let keys_only = kind & 0x80 != 0;
             let query = ChunkQuery { range, at, after, max_keys, max_bytes, keys_only };
-            Lookup::Chunk { query, freshness }
+            read::Chunk { query, freshness }.into()
         }
-        6 => Lookup::Hash(flag.then_some(revision)),
-        7 => Lookup::MemberNames,
-        8 => Lookup::AwaitRevision(revision),
+        6 => read::Hash { at: flag.then_some(revision) }.into(),
+        7 => read::MemberNames.into(),
+        8 => wait::Progress { revision }.into(),
         9 => {
             let lease = if flag { draw.lease() } else { LeaseId::new(0) };
-            Lookup::AwaitKeyGone(KeyIdentity { key: draw.key(), create_revision: revision, lease })
+            wait::KeyGone { key: KeyIdentity { key: draw.key(), create_revision: revision, lease } }
+                .into()
         }
         10 => {
             let name: &[u8] = if flag { b"/" } else { b"\xffquorate/queue/q/" };
-            Lookup::AwaitJob([&draw.key(), name].concat().into(), LeaseId::default())
+            wait::Job { queue: [&draw.key(), name].concat().into(), lease: LeaseId::default() }
+                .into()
         }
         11 if kind & 0x80 != 0 => {
             let client = if flag { "other" } else { "" }.into();
-            Lookup::AwaitKeyTurn { client, call: number }
+            wait::KeyTurn { client, call: number }.into()
         }
         13 | 14 => {
             let roles = [EntryRole::Waiter, EntryRole::Candidate(0), EntryRole::Leader(u32::MAX)];
             let role = roles[usize::from(kind) % roles.len()];
             let query = TurnQuery { key: draw.key(), token: flag.then_some(revision), role };
-            if kind & 0x80 == 0 { Lookup::Turn(query) } else { Lookup::AwaitTurn(query) }
+            if kind & 0x80 == 0 {
+                read::CurrentTurn { query }.into()
+            } else {
+                wait::NextTurn { query }.into()
+            }
         }
         15 if kind & 0x80 != 0 => {
             let claim = claim_command(&mut draw);
-            Lookup::AwaitHandOver { queue: claim.queue, lease: claim.lease, after: revision }
+            wait::HandOver { queue: claim.queue, lease: claim.lease, after: revision }.into()
         }
         15 => {
             let filter = LeaseFilter::default();
-            Lookup::AwaitClaimEnd { lease: draw.lease(), filter, after: revision }
+            wait::ClaimEnd { lease: draw.lease(), filter, after: revision }.into()
         }
         12 => {
             let claim = Command::Claim(claim_command(&mut draw));
             let mut payload = claim.encode();
             restriction(draw.input, kind, &claim).append_to(&mut payload);
-            Lookup::StandingClaim(payload.freeze().slice(COMMAND_HEADER_BYTES..))
+            wait::StandingClaim { claim: payload.freeze().slice(COMMAND_HEADER_BYTES..) }.into()
         }
         _ => {
             let success = vec![OpCommand::Range(draw.query())];
-            Lookup::Keys { txn: TxnCommand { success, ..TxnCommand::default() }, freshness }
+            read::Keys { txn: TxnCommand { success, ..TxnCommand::default() }, freshness }.into()
         }
     })
 }

@@ -183,7 +183,7 @@ fn the_ack_and_the_next_claim_share_a_write() {
     let mut worker = worker.ttl(LONG_TTL);
     assert!(run(&node, &mut worker).is_none());
     let held = node.take_held();
-    assert_eq!(held.iter().filter(|submission| submission.request.is_write()).count(), 1);
+    assert_eq!(held.iter().filter(|submission| submission.request.has_effect()).count(), 1);
 
     // The next job has not started, so dropping the worker releases it.
     node.hold(held);

@@ -24,9 +24,9 @@ use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
 use crate::mvcc::watch::{CursorOutput, EventCursor, Notifier, WatchSpec};
 use crate::node::driver::mailbox::MailboxLimits;
-use crate::requests::Submission;
+use crate::requests::{Submission, read, wait, write};
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
-use crate::state_machine::{Command, Genesis, MAX_CHANGES, Member, StateMachine};
+use crate::state_machine::{Command, EncodedCommand, Genesis, MAX_CHANGES, Member, StateMachine};
 
 const ME: NodeId = NodeId::new(1);
 const LEASE: LeaseId = LeaseId::new(7);
@@ -142,7 +142,7 @@ impl SingleMember {
         self.now.set(self.now.get().after(span));
     }
 
-    fn submit(&self, request: Request) -> oneshot::Receiver<Result<Response>> {
+    fn submit(&self, request: impl Into<Request>) -> oneshot::Receiver<Result<Response>> {
         submit(&self.mailbox, self.now.get(), request)
     }
 
@@ -154,7 +154,7 @@ impl SingleMember {
 fn submit(
     mailbox: &Mailbox,
     received_at: Instant,
-    request: Request,
+    request: impl Into<Request>,
 ) -> oneshot::Receiver<Result<Response>> {
     let (submission, receiver) = Submission::new(request, Duration::from_secs(60));
     mailbox.push_request(submission, received_at).unwrap();
@@ -181,9 +181,13 @@ fn ms(ms: u64) -> Duration {
 #[test]
 fn an_iteration_is_not_earlier_than_its_input() {
     let mut member = SingleMember::new();
-    let payload =
-        Command::Grant { lease: LEASE, ttl: 2000, scope: Bytes::new(), process: None }.encode();
-    let granted = member.submit(Request::Write(payload));
+    let encoded = EncodedCommand::new(&Command::Grant {
+        lease: LEASE,
+        ttl: 2000,
+        scope: Bytes::new(),
+        process: None,
+    });
+    let granted = member.submit(encoded);
     member.run_until_idle();
     assert!(member.has_lease());
     drop(granted);
@@ -193,7 +197,7 @@ fn an_iteration_is_not_earlier_than_its_input() {
     member.run_once(|mailbox, now| {
         // The thread is suspended for a second after it has read the clock.
         now.set(now.get().after(ms(1000)));
-        let keep_alive = Request::KeepAlive(LEASE);
+        let keep_alive = write::KeepAlive { lease: LEASE };
         requested = Some((now.get(), submit(mailbox, now.get(), keep_alive)));
     });
     let (requested, renewed) = requested.unwrap();
@@ -227,7 +231,7 @@ fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_cleanup_and_a_reserve_
     let large = member.start(&Command::Put(PutCommand::new("l".into(), vec![0; 9_000].into())));
     let reserved = member.start(&put);
     let waiting = member.start(&put);
-    let renewed = member.submit(Request::KeepAlive(LEASE));
+    let renewed = member.submit(write::KeepAlive { lease: LEASE });
     let compacted = member.start(&Command::Compact { revision: Revision::new(1) });
     member.run_until_idle();
     assert!(renewed.has_message() && compacted.has_message() && reserved.has_message());
@@ -266,8 +270,8 @@ fn an_iteration_makes_few_changes() {
         let receivers: Vec<_> = commands
             .iter()
             .map(|command| {
-                let payload = command.encode();
-                member.submit(Request::Write(payload))
+                let encoded = EncodedCommand::new(command);
+                member.submit(encoded)
             })
             .collect();
         let mut iterations = 0;
@@ -295,7 +299,7 @@ fn timers_do_not_block_requests() {
     let mut member = SingleMember::new();
     let mut receivers = Vec::new();
     for _ in 0..20 {
-        let receiver = member.submit(Request::Timer);
+        let receiver = member.submit(wait::Timer);
         member.run_once(|_, _| ());
         receivers.push(receiver);
     }
@@ -307,20 +311,13 @@ fn timers_do_not_block_requests() {
     let rejected = receivers.iter_mut().map(rejected).filter(|rejected| *rejected).count();
     assert_eq!(rejected, 10, "timers have the same limit as requests");
     assert!(!member.mailbox.is_busy(), "timers are not pending requests");
-    let receiver = member.submit(Request::Read);
+    let receiver = member.submit(read::Barrier);
     member.run_until_idle();
     assert!(receiver.has_message());
 }
 
 fn put_command(key: u8) -> Command {
-    Command::Put(PutCommand {
-        key: Bytes::copy_from_slice(&[key]),
-        value: Bytes::from_static(&[7; 1000]),
-        lease: LeaseId::new(0),
-        prev: false,
-        ignore_value: false,
-        ignore_lease: false,
-    })
+    Command::Put(PutCommand::new(Bytes::copy_from_slice(&[key]), Bytes::from_static(&[7; 1000])))
 }
 
 /// CMP-8: If the node has no idle time, the event loop frees garbage after each iteration with
@@ -338,9 +335,9 @@ fn garbage_collection_keeps_pace_with_writes() {
         let mut largest = 0;
         for round in 0..rounds {
             for key in 0..5 {
-                let payload = put_command(key).encode();
+                let encoded = EncodedCommand::new(&put_command(key));
                 // The test does not wait for the response.
-                drop(member.submit(Request::Write(payload)));
+                drop(member.submit(encoded));
             }
             member.run_until_idle();
             // In every fourth round, a tick passes. The leader then compacts the history.

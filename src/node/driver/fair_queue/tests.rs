@@ -1,17 +1,17 @@
 use std::time::Duration;
 
-use bytes::BytesMut;
-
 use super::*;
 use crate::base::ids::Index;
+use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::oneshot::Receiver;
 use crate::error::Result;
 use crate::mvcc::KeyRange;
 use crate::requests::{Response, Submission};
+use crate::state_machine::KeyAge;
 use crate::state_machine::txn::{
     DeleteCommand, ExtendedPutCommand, OpCommand, PutCommand, TxnCommand,
 };
-use crate::state_machine::{ClientStamp, Restriction};
+use crate::state_machine::{ClientStamp, Command, EncodedCommand, Restriction};
 
 /// A queue, and the callers that still wait. The size of a write serves as its number.
 #[derive(Default)]
@@ -28,14 +28,14 @@ impl Writes {
     fn of_puts(count: usize) -> Self {
         let mut writes = Self::default();
         for number in 1..=count {
-            writes.push(number, Command::Put(put()).encode(), FlowKind::Plain);
+            writes.push(number, EncodedCommand::new(&Command::Put(put())), FlowKind::Plain);
         }
         writes
     }
 
-    fn push(&mut self, number: usize, payload: BytesMut, kind: FlowKind) {
+    fn push(&mut self, number: usize, command: EncodedCommand, kind: FlowKind) {
         let (Submission { request, response, .. }, receiver) =
-            Submission::new(Request::Write(payload), Duration::MAX);
+            Submission::new(command, Duration::MAX);
         let pending = PendingRequest { request, bytes: number, ..PendingRequest::timer(response) };
         self.queue.push(pending, FlowId { share: None, kind });
         self.callers.push((number, receiver));
@@ -73,7 +73,7 @@ fn the_expiry_of_a_write_keeps_the_order_of_the_others() {
     let mut writes = Writes::of_puts(22);
     writes.abandon(&[1]);
     assert_eq!(writes.propose(1), [22]);
-    writes.push(99, Command::Put(put()).encode(), FlowKind::Holder);
+    writes.push(99, EncodedCommand::new(&Command::Put(put())), FlowKind::Holder);
     let expired = writes.queue.remove_where(|request| [3, 99].contains(&request.bytes));
     assert_eq!(Vec::from_iter(expired.iter().map(|request| request.bytes)), [3, 99]);
     assert_eq!(writes.propose(15), Vec::from_iter((7..=21).rev()));
@@ -104,20 +104,23 @@ fn only_plain_puts_and_transactions_of_the_member_are_discarded() {
         watermark: 1,
         address: Bytes::new(),
     };
+    let key = b"\xffquorate/lock/l/1-1-1"[..].into();
+    let release = TxnCommand::release(key, LeaseId::new(1), KeyAge::CreatedAt(Revision::new(2)));
     let relayed = Restriction { client: Some(client), ..Restriction::default() };
     let cases = [
-        (Command::Put(put()).encode(), FlowKind::Plain, true),
-        (Command::ExtendedPut(Box::new(extended)).encode(), FlowKind::Plain, true),
-        (Command::Txn(txn.clone()).encode(), FlowKind::Plain, true),
-        (Command::Txn(txn).encode(), FlowKind::Release, false),
-        (Command::Put(put()).encode(), FlowKind::Holder, false),
-        (Command::Put(put()).encode_with(&relayed), FlowKind::Plain, false),
-        (Command::Txn(TxnCommand::default()).encode(), FlowKind::Plain, false),
-        (Command::Delete(delete).encode(), FlowKind::Plain, false),
+        (EncodedCommand::new(&Command::Put(put())), FlowKind::Plain, true),
+        (EncodedCommand::new(&Command::ExtendedPut(Box::new(extended))), FlowKind::Plain, true),
+        (EncodedCommand::new(&Command::Txn(txn.clone())), FlowKind::Plain, true),
+        (EncodedCommand::new(&Command::Txn(txn)), FlowKind::Release, false),
+        (EncodedCommand::new(&Command::Put(put())), FlowKind::Holder, false),
+        (EncodedCommand::restricted(&Command::Put(put()), &relayed), FlowKind::Plain, false),
+        (EncodedCommand::new(&Command::Txn(TxnCommand::default())), FlowKind::Plain, false),
+        (EncodedCommand::new(&Command::Txn(release)), FlowKind::Plain, false),
+        (EncodedCommand::new(&Command::Delete(delete)), FlowKind::Plain, false),
     ];
-    for (number, (payload, kind, is_discarded)) in cases.into_iter().enumerate() {
+    for (number, (command, kind, is_discarded)) in cases.into_iter().enumerate() {
         let mut writes = Writes::default();
-        writes.push(number, payload, kind);
+        writes.push(number, command, kind);
         writes.abandon(&[number]);
         assert_eq!(writes.propose(1).is_empty(), is_discarded, "case {number}");
     }

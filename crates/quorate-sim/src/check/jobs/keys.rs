@@ -223,11 +223,11 @@ impl StoredJobs {
 
         let JobRecord { order, attempts, id_window, since, until, claim, options } =
             JobRecord::of(kv);
-        let turn = options.turn.clone().unwrap_or_default();
-        let (revision, change) = turn.joined_at;
-        let by_turn =
+        let terms = options.ordering.clone().unwrap_or_default();
+        let (revision, change) = terms.joined_at;
+        let by_position =
             JobName::new(&name.queue, format!("~{:x}+{change:x}", revision.get()).as_bytes());
-        let get = |part| self.0.get(&if turn.coalesces { &by_turn } else { name }.key(part));
+        let get = |part| self.0.get(&if terms.coalesces { &by_position } else { name }.key(part));
         let error = get("error").map(KeyValue::value_bytes);
         let failed_by = get("failed").map(FailureRecord::of).unwrap_or_default().by;
         let token = kv.create_revision();
@@ -238,15 +238,15 @@ impl StoredJobs {
             error,
             priority: order.priority,
             metadata_bytes: options.metadata_bytes,
-            ordering_key: options.turn.map(|turn| turn.key),
-            coalesces: turn.coalesces,
-            is_superseded: turn.is_superseded,
+            ordering_key: options.ordering.map(|terms| terms.key),
+            coalesces: terms.coalesces,
+            is_superseded: terms.is_superseded,
             kept_since: options.outcome.map(|terms| terms.enqueued_at),
             outcome_ttl: options.outcome.map_or(0, |terms| terms.ttl.into()),
             positions: JobPositions {
                 enqueue: None,
                 in_queue: order.position,
-                in_key: turn.joined_at,
+                in_key: terms.joined_at,
                 at_start: order.position,
             },
             attempts,

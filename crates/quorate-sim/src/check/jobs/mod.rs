@@ -15,14 +15,14 @@
 //! 9. The jobs of an ordering key are claimed in the order of their enqueues.
 //! 10. The last value of an ordering key is the last one that is claimed.
 //!
-//! `check/replay/jobs.rs` checks invariants 1 and 2 for each log entry, and `turns.rs` checks the
-//! last three. `calls.rs` compares what producers and consumers observe with the model's history
+//! `check/replay/jobs.rs` checks invariants 1 and 2 for each log entry, and `ordering.rs` checks
+//! the last three. `calls.rs` compares what producers and consumers observe with the model's history
 //! of each job.
 
 mod calls;
 mod keys;
 mod model;
-mod turns;
+mod ordering;
 
 pub use self::calls::{
     DeliveredJob, EnqueueOutcome, JobCalls, JobLabels, OutcomeRead, PROGRESS_KEY, RESULT_KEY,
@@ -30,4 +30,4 @@ pub use self::calls::{
 };
 pub use self::keys::{JobName, QueueChanges, StoredJobs, is_queue_key, reserved_prefix};
 pub use self::model::{ClaimEnding, ReferenceJobs, WorkerName, is_enqueue};
-pub use self::turns::TurnChecker;
+pub use self::ordering::OrderingChecker;

@@ -6,7 +6,7 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 use quorate::internals::{
-    BootId, Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, TRIAL_FORMAT, encoded_raise,
+    BootId, Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, TRIAL_FORMAT, raised_format,
     with_formats,
 };
 use quorate::members::MemberState;
@@ -137,7 +137,7 @@ fn has_raise(core: &Core) -> bool {
     let Some(log) = core.inspect().map(|view| view.log) else { return false };
     log.entries
         .iter()
-        .any(|entry| entry.kind == EntryKind::Normal && encoded_raise(&entry.data).is_some())
+        .any(|entry| entry.kind == EntryKind::Normal && raised_format(&entry.data).is_some())
 }
 
 fn has_risen(core: &Core) -> bool {

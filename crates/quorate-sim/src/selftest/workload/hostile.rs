@@ -17,8 +17,9 @@ use crate::rng::SimRng;
 use quorate::client::Link;
 use quorate::internals::{
     COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, Command, CommandResponse, EventFilter, JobAck,
-    JobChange, JobCommand, LeaseFilter, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
-    MemberFrame, MemberMessage, PutCommand, RelayedWrite, Response, whole_frame,
+    JobChange, JobCommand, LeaseFilter, LinkIdentity, LinkStream, MAX_WINDOW_BYTES, MemberFrame,
+    MemberMessage, PutCommand, RelayedWrite, Request, Response, encode_lookup, read, wait,
+    whole_frame,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
@@ -58,12 +59,13 @@ pub(crate) async fn stop_reading(
     let mut raw = RawLink::open(cluster, member, "stalled", Access::all()).await?;
     raw.send(&watch_all(1));
     for (id, queue) in (2..).zip(queues) {
-        raw.send(&lookup(id, &Lookup::AwaitJob(queue.directory(), LeaseId::default())));
+        raw.send(&lookup(id, wait::Job { queue: queue.directory(), lease: LeaseId::default() }));
     }
     // Poll the link's output only once, like a client that then stops reading.
     let _ = raw.link.poll_output(&mut Context::from_waker(Waker::noop()));
 
-    let flood = lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into(), LeaseId::default()));
+    let flood =
+        lookup(0, wait::Job { queue: vec![b'/'; 8 << 10].into(), lease: LeaseId::default() });
     let mut bytes = 0;
     while raw.link.wants_input() {
         bytes += raw.send(&flood);
@@ -116,7 +118,7 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
     };
     let standing = ClaimCommand { is_standing: true, ..claim.clone() };
     let encode = |command: Command| command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
-    let leave = |command| lookup(id, &Lookup::StandingClaim(encode(command)));
+    let leave = |command| lookup(id, wait::StandingClaim { claim: encode(command) });
     let write = |origin, sequence, command: Command| {
         let command = encode(command);
         ClientFrame::Write(RelayedWrite {
@@ -131,10 +133,10 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
 
     let command = match rng.below(16) {
         0 => return watch_all(id),
-        1 => return lookup(id, &Lookup::AwaitJob(queue, LeaseId::default())),
+        1 => return lookup(id, wait::Job { queue, lease: LeaseId::default() }),
         2 => {
             let filter = LeaseFilter::default();
-            return lookup(id, &Lookup::Lease { lease, filter, with_keys: true });
+            return lookup(id, read::Lease { lease, filter, with_keys: true });
         }
         3 => {
             let foreign = replay.clients.foreign_origin().unwrap_or_default();
@@ -187,8 +189,8 @@ fn watch_all(id: u64) -> ClientFrame {
     }
 }
 
-fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
-    ClientFrame::Lookup { id, timeout: MAX_PAUSE, lookup: Some(lookup.encode()) }
+fn lookup(id: u64, request: impl Into<Request>) -> ClientFrame {
+    ClientFrame::Lookup { id, timeout: MAX_PAUSE, lookup: encode_lookup(&request.into()) }
 }
 
 /// The member's end of a link, which the hostile client drives directly instead of through a

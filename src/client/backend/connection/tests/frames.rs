@@ -4,14 +4,18 @@ use std::time::Duration;
 
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
-use crate::client::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite};
+use crate::client::frame::{
+    ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite, encode_lookup,
+};
 use crate::client::stream::whole_frame;
 use crate::error::{Error, ErrorKind};
 use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, decoded, encoded};
 use crate::mvcc::{
     EventFilter, KeyRange, KeyValue, RangePage, RangeSet, Record, RecordFields, RecordPages,
 };
-use crate::requests::{ChunkPage, ChunkQuery, Freshness, KeyHash, Limits, Lookup, Response};
+use crate::requests::{
+    ChunkPage, ChunkQuery, Freshness, HashResult, KeyHash, Limits, Request, Response, read, wait,
+};
 use crate::requests::{LeaseInfo, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
 use crate::state_machine::queue::HandedJobs;
@@ -41,7 +45,7 @@ fn kv() -> KeyValue {
     KeyValue::new(Record::build(&mut RecordPages::default(), &fields))
 }
 
-fn lookups() -> Vec<Lookup> {
+fn lookups() -> Vec<Request> {
     let range = || KeyRange::from("a".."c");
     let mut keys = RangeSet::default();
     keys.insert(&range());
@@ -59,29 +63,30 @@ fn lookups() -> Vec<Lookup> {
     let key = KeyIdentity { key: "key".into(), create_revision: EARLIER, lease: LEASE };
     let turn = |token, role| TurnQuery { key: "key".into(), token, role };
     vec![
-        Lookup::Lease { lease: LEASE, filter, with_keys: true },
-        Lookup::Leases { filter: LeaseFilter::default(), after: LEASE },
-        Lookup::Attributes(range()),
-        Lookup::Keys { txn: TxnCommand::default(), freshness },
-        Lookup::Chunk { query, freshness },
-        Lookup::Hash(Some(REVISION)),
-        Lookup::MemberNames,
-        Lookup::AwaitRevision(REVISION),
-        Lookup::AwaitKeyGone(key),
-        Lookup::AwaitJob("queue".into(), LeaseId::default()),
-        Lookup::Clock,
-        Lookup::ClientNames(vec!["key".into()]),
-        Lookup::StandingClaim("claim".into()),
-        Lookup::Turn(turn(None, EntryRole::Waiter)),
-        Lookup::AwaitTurn(turn(Some(EARLIER), EntryRole::Candidate(1))),
-        Lookup::AwaitTurn(turn(Some(EARLIER), EntryRole::Leader(2))),
-        Lookup::AwaitClaimEnd { lease: LEASE, filter: LeaseFilter::default(), after: REVISION },
+        read::Lease { lease: LEASE, filter, with_keys: true }.into(),
+        read::Leases { filter: LeaseFilter::default(), after: LEASE }.into(),
+        read::Attributes { range: range() }.into(),
+        read::Keys { txn: TxnCommand::default(), freshness }.into(),
+        read::Chunk { query, freshness }.into(),
+        read::Hash { at: Some(REVISION) }.into(),
+        read::MemberNames.into(),
+        wait::Progress { revision: REVISION }.into(),
+        wait::KeyGone { key }.into(),
+        wait::Job { queue: "queue".into(), lease: LeaseId::default() }.into(),
+        read::Clock.into(),
+        read::ClientNames { keys: vec!["key".into()] }.into(),
+        wait::StandingClaim { claim: "claim".into() }.into(),
+        read::CurrentTurn { query: turn(None, EntryRole::Waiter) }.into(),
+        wait::NextTurn { query: turn(Some(EARLIER), EntryRole::Candidate(1)) }.into(),
+        wait::NextTurn { query: turn(Some(EARLIER), EntryRole::Leader(2)) }.into(),
+        wait::ClaimEnd { lease: LEASE, filter: LeaseFilter::default(), after: REVISION }.into(),
     ]
 }
 
 #[test]
 fn the_wait_for_the_turn_of_a_call_keeps_its_encoding() {
-    assert_eq!(Lookup::AwaitKeyTurn { client: "a".into(), call: 6 }.encode(), [17, 1, b'a', 6][..]);
+    let wait = wait::KeyTurn { client: "a".into(), call: 6 };
+    assert_eq!(encode_lookup(&wait.into()).unwrap(), [17, 1, b'a', 6][..]);
 }
 
 #[test]
@@ -122,7 +127,7 @@ fn the_frames_of_a_client_match_their_fixture() {
         lookup(None),
         ClientFrame::Administer { formats },
     ];
-    frames.extend(lookups().iter().map(|sample| lookup(Some(sample.encode()))));
+    frames.extend(lookups().iter().map(|sample| lookup(encode_lookup(sample))));
     let encode = |frame: &ClientFrame| {
         assert_eq!(ClientFrame::decode(frame.encode()).as_ref(), Ok(frame));
         let is_write = matches!(frame, ClientFrame::Write(_));
@@ -284,7 +289,12 @@ fn responses() -> Vec<Response> {
         Response::Attributes(vec![("key".into(), "value".into())]),
         Response::Keys(txn_response()),
         Response::Chunk(ChunkPage { revision, kvs: vec![kv().without_value()], more: true }),
-        Response::Hash(KeyHash { current: revision, value: 1, revision: EARLIER, compacted }),
+        Response::Hash(HashResult::Done(KeyHash {
+            current: revision,
+            value: 1,
+            revision: EARLIER,
+            compacted,
+        })),
         Response::MemberNames([(MEMBER, "name".to_owned())].into_iter().collect()),
         Response::Clock(7),
         Response::ClientNames(vec![(LEASE, "name".to_owned())]),
@@ -349,6 +359,6 @@ fn the_frames_of_a_member_match_their_fixture() {
         HandedJobs { revision: REVISION, capacity: 300, jobs: Vec::new(), has_unread: true };
     let handed = MemberMessage::Reply { id: 1, response: Response::Handed(Box::new(handed)) };
     assert_fixture_of(Format::SECOND, "member-frames", [risen, handed].map(encode));
-    let wait = Lookup::AwaitHandOver { queue: "queue".into(), lease: LEASE, after: REVISION };
-    assert_fixture_of(Format::SECOND, "lookups", [wait.encode()]);
+    let wait = wait::HandOver { queue: "queue".into(), lease: LEASE, after: REVISION }.into();
+    assert_fixture_of(Format::SECOND, "lookups", encode_lookup(&wait));
 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::base::ids::LeaseId;
 use crate::error::ErrorKind;
 use crate::mvcc::RangeSet;
+use crate::requests::wait;
 use crate::state_machine::COMMAND_HEADER_BYTES;
 use crate::state_machine::queue::{ClaimCommand, JobChange, JobCommand, NewJob};
 use crate::state_machine::reserved::ReservedKind;
@@ -12,9 +13,11 @@ type Waiter = oneshot::Receiver<Result<Response>>;
 
 impl SingleMember {
     fn wait_for_job(&mut self, queue: &[u8]) -> Waiter {
-        let lookup =
-            Lookup::AwaitJob(ReservedKind::Queue.directory(queue).unwrap(), LeaseId::default());
-        let (submission, receiver) = Submission::new(Request::lookup(lookup), Duration::MAX);
+        let lookup = wait::Job {
+            queue: ReservedKind::Queue.directory(queue).unwrap(),
+            lease: LeaseId::default(),
+        };
+        let (submission, receiver) = Submission::new(lookup, Duration::MAX);
         self.mailbox.push_request(submission, self.now.get()).unwrap();
         self.run_once(|_, _| ());
         receiver
@@ -32,7 +35,7 @@ impl SingleMember {
     fn leave_claim(&mut self, tag: u64) -> Waiter {
         let claim = Command::Claim(ClaimCommand { tag, is_standing: true, ..batch(1) });
         let body = claim.encode().freeze().slice(COMMAND_HEADER_BYTES..);
-        let waiter = self.submit(Request::lookup(Lookup::StandingClaim(body)));
+        let waiter = self.submit(wait::StandingClaim { claim: body });
         self.run_once(|_, _| ());
         waiter
     }

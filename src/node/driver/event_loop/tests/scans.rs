@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::mvcc::{Query, SortBy};
+use crate::requests::{read, write};
+use crate::state_machine::EncodedCommand;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, OpCommandResponse,
@@ -32,7 +34,7 @@ impl SingleMember {
     }
 
     pub(super) fn start(&self, command: &Command) -> oneshot::Receiver<Result<Response>> {
-        self.submit(Request::Write(command.encode()))
+        self.submit(EncodedCommand::new(command))
     }
 
     pub(super) fn write(&mut self, command: &Command) -> CommandResponse {
@@ -67,8 +69,8 @@ fn reads_and_renewals_continue_while_conditions_are_evaluated() {
     let mut member = SingleMember::filled(MAX_KEYS / 4, b"");
     let txn = member.start(&compare_all(100, CompareTarget::Version(1)));
     for _ in 0..5 {
-        let renewal = member.submit(Request::KeepAlive(LEASE));
-        let read = member.submit(Request::Read);
+        let renewal = member.submit(write::KeepAlive { lease: LEASE });
+        let read = member.submit(read::Barrier);
         member.iterations_until(|| renewal.has_message() && read.has_message());
         renewal.recv().unwrap().unwrap();
         assert!(!txn.has_message(), "the transaction needs 25 entries");
@@ -128,7 +130,7 @@ fn lookups_share_the_limit_of_an_iteration() {
     let mut member = SingleMember::filled(MAX_KEYS / 2, b"");
     let lookups = [(); 10].map(|()| {
         let filter = LeaseFilter::default();
-        member.submit(Request::lookup(Lookup::Lease { lease: LEASE, filter, with_keys: true }))
+        member.submit(read::Lease { lease: LEASE, filter, with_keys: true })
     });
     member.iterations_until(|| lookups[0].has_message());
     assert!(!lookups[2].has_message());

@@ -5,7 +5,7 @@ use super::scans::compare_all;
 use super::*;
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::state_machine::txn::{CompareOperator, CompareTarget};
-use crate::state_machine::{STEP_COST, estimate_write};
+use crate::state_machine::{EncodedCommand, STEP_COST};
 
 type Receiver = oneshot::Receiver<Result<Response>>;
 
@@ -20,7 +20,7 @@ impl SingleMember {
     }
 
     fn try_start_as(&self, client: &'static str, command: &Command) -> Result<Receiver> {
-        let request = Request::Write(command.encode());
+        let request = EncodedCommand::new(command);
         let (submission, receiver) = Submission::new(request, Duration::from_secs(60));
         let submission = Submission { share: Some(client.into()), ..submission };
         self.mailbox.push_request(submission, self.now.get()).map(|()| receiver)
@@ -66,8 +66,7 @@ fn concurrent_writes_share_a_page_unless_they_wait() {
 }
 
 fn payload_address(pending: &PendingRequest) -> std::ops::Range<*const u8> {
-    let Request::Write(payload) = &pending.request else { panic!("not a write") };
-    payload.as_ptr_range()
+    pending.request.command().unwrap().payload.as_ptr_range()
 }
 
 /// SEL-18
@@ -190,7 +189,9 @@ fn a_larger_write_in_flight_holds_up_no_small_one() {
 #[test]
 fn short_commands_cost_the_keys_that_they_touch() {
     let member = SingleMember::filled(MAX_CHANGES, b"").with_room();
-    assert!(estimate_write(&revoke().encode(), member.driver.core.machine()).cost >= STEP_COST);
+    assert!(
+        EncodedCommand::new(&revoke()).workload.cost(member.driver.core.machine()) >= STEP_COST
+    );
 }
 
 /// SEL-21

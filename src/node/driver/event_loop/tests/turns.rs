@@ -3,17 +3,18 @@
 use super::jobs::batch;
 use super::*;
 use crate::base::ids::Revision;
+use crate::requests::wait;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::{JobChange, JobCommand};
-use crate::state_machine::{EntryRole, Turn};
+use crate::state_machine::{EntryRole, Turn, TurnQuery};
 
 impl SingleMember {
     fn revision(&self) -> Revision {
         self.driver.core.reader().revision()
     }
 
-    fn wait_for(&mut self, lookup: Lookup) -> oneshot::Receiver<Result<Response>> {
-        let waiter = self.submit(Request::lookup(lookup));
+    fn wait_for(&mut self, request: impl Into<Request>) -> oneshot::Receiver<Result<Response>> {
+        let waiter = self.submit(request);
         self.run_until_idle();
         waiter
     }
@@ -29,7 +30,7 @@ fn a_turn_comes_only_when_the_release_is_readable() {
     }
     let token = member.revision();
     let query = TurnQuery { key: "/7".into(), token: Some(token), role: EntryRole::Waiter };
-    let waiter = member.wait_for(Lookup::AwaitTurn(query));
+    let waiter = member.wait_for(wait::NextTurn { query });
     assert!(!waiter.has_message());
 
     let range = KeyRange::from("/7-".."9");
@@ -47,7 +48,7 @@ fn the_end_of_a_claim_is_reported_whenever_the_request_arrives() {
     member.write(&Command::Claim(batch(1)));
     let wait = |after, owner| {
         let filter = LeaseFilter { owner, ..LeaseFilter::default() };
-        Lookup::AwaitClaimEnd { lease: LEASE, filter, after }
+        wait::ClaimEnd { lease: LEASE, filter, after }
     };
     let token = member.revision();
     member.enqueue(b"q");

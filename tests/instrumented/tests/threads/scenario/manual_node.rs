@@ -15,9 +15,9 @@ use crate::cluster::members::{MemberPlan, OldFiles};
 use crate::cluster::replication::MemberIdentity;
 use crate::node::driver::directory::{create_member, first_state};
 use crate::node::shared::NodeShared;
-use crate::requests::{Backend, InitialData, LocalData, Request, Response, Submission, SubmitMode};
+use crate::requests::{Backend, InitialData, LocalData, Response, Submission, SubmitMode, read};
 use crate::state_machine::txn::PutCommand;
-use crate::state_machine::{Command, Genesis, Member};
+use crate::state_machine::{Command, EncodedCommand, Genesis, Member};
 use crate::storage::{LockedDirs, StorageOptions};
 use crate::sync;
 use crate::sync::oneshot::Receiver;
@@ -151,7 +151,7 @@ pub(super) fn submit_read(
     shared: &NodeShared,
     mode: SubmitMode,
 ) -> Result<Receiver<Result<Response>>> {
-    let (submission, response) = Submission::new(Request::Read, LONG_TIMEOUT);
+    let (submission, response) = Submission::new(read::Barrier, LONG_TIMEOUT);
     shared.submit(submission, mode)?;
     Ok(response)
 }
@@ -164,8 +164,8 @@ pub(super) fn write(
 ) -> Result<Receiver<Result<Response>>> {
     let key = b"k"[..].into();
     let value = b"v"[..].into();
-    let payload = Command::Put(PutCommand::new(key, value)).encode();
-    let (submission, response) = Submission::new(Request::Write(payload), timeout);
+    let command = EncodedCommand::new(&Command::Put(PutCommand::new(key, value)));
+    let (submission, response) = Submission::new(command, timeout);
     shared.submit(submission, mode)?;
     Ok(response)
 }

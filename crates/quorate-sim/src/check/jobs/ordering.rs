@@ -17,9 +17,9 @@ use quorate::queue::JobState;
 
 /// The history of each ordering key, by the directory of its queue and the key.
 #[derive(Debug, Default)]
-pub struct TurnChecker(BTreeMap<(Bytes, Bytes), OrderingKeyHistory>);
+pub struct OrderingChecker(BTreeMap<(Bytes, Bytes), OrderingKeyHistory>);
 
-impl TurnChecker {
+impl OrderingChecker {
     /// Records a command that has run. `before` contains the jobs before its revision.
     pub fn record(
         &mut self,
@@ -35,7 +35,7 @@ impl TurnChecker {
                 let Some(terms) = &new.ordering else { return Ok(()) };
                 let name = new_job_name(queue, new, (response.revision, response.position));
                 let job =
-                    JobTurn { name, value: new.value.clone(), may_be_skipped: terms.coalesces };
+                    OrderedJob { name, value: new.value.clone(), may_be_skipped: terms.coalesces };
                 self.history(queue, &terms.key).enqueue(job);
             }
             JobChange::Retry { id } => {
@@ -71,7 +71,7 @@ impl TurnChecker {
         let (Some(key), Some(claim)) = (&job.ordering_key, job.claim) else { return Ok(()) };
         let history = self.history(&name.queue, key);
         let value = job.value.clone().unwrap_or_default();
-        let claim = TurnClaim { name: name.clone(), value, token: claim.token };
+        let claim = OrderedClaim { name: name.clone(), value, token: claim.token };
         history.check_claim(claim, |last| before.token(&last.name) == Some(last.token))
     }
 
@@ -88,16 +88,16 @@ impl TurnChecker {
 #[derive(Debug, Default)]
 struct OrderingKeyHistory {
     /// The jobs in the order of their enqueues. A retried dead letter is added again.
-    turns: Vec<JobTurn>,
+    turns: Vec<OrderedJob>,
     /// The number of `turns` up to and including the one that was claimed last.
     reached: usize,
-    last_claim: Option<TurnClaim>,
+    last_claim: Option<OrderedClaim>,
     /// The last enqueue, unless a call has since asked for another job to run last.
-    last_enqueue: Option<JobTurn>,
+    last_enqueue: Option<OrderedJob>,
 }
 
 #[derive(Clone, Debug)]
-struct JobTurn {
+struct OrderedJob {
     name: JobName,
     value: Bytes,
     /// Whether the job coalesces or was cancelled, so that it may never be claimed.
@@ -105,20 +105,20 @@ struct JobTurn {
 }
 
 #[derive(Debug)]
-struct TurnClaim {
+struct OrderedClaim {
     name: JobName,
     value: Bytes,
     token: Revision,
 }
 
 impl OrderingKeyHistory {
-    fn enqueue(&mut self, job: JobTurn) {
+    fn enqueue(&mut self, job: OrderedJob) {
         self.turns.push(job.clone());
         self.last_enqueue = Some(job);
     }
 
     fn revive(&mut self, name: JobName, value: Bytes, coalesces: bool) {
-        self.turns.push(JobTurn { name, value, may_be_skipped: coalesces });
+        self.turns.push(OrderedJob { name, value, may_be_skipped: coalesces });
         if !coalesces {
             self.last_enqueue = None;
         }
@@ -133,8 +133,8 @@ impl OrderingKeyHistory {
 
     fn check_claim(
         &mut self,
-        claim: TurnClaim,
-        is_valid: impl Fn(&TurnClaim) -> bool,
+        claim: OrderedClaim,
+        is_valid: impl Fn(&OrderedClaim) -> bool,
     ) -> CheckOutcome {
         if let Some(last) = &self.last_claim
             && (last.token >= claim.token || is_valid(last))
@@ -181,14 +181,14 @@ mod tests {
         let name = |id| JobName::new(b"queue", &[id]);
         let mut history = OrderingKeyHistory::default();
         for id in *b"ab" {
-            history.enqueue(JobTurn {
+            history.enqueue(OrderedJob {
                 name: name(id),
                 value: vec![id].into(),
                 may_be_skipped: coalesces,
             });
         }
         for (token, id) in (1..).map(Revision::new).zip(claims.bytes()) {
-            let claim = TurnClaim { name: name(id), value: vec![id].into(), token };
+            let claim = OrderedClaim { name: name(id), value: vec![id].into(), token };
             history.check_claim(claim, |_| state == JobState::Claimed)?;
         }
         history.check_last_value(|_| Some(state))

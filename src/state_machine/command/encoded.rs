@@ -1,0 +1,61 @@
+//! A command on its way from a caller to the log.
+
+use bytes::BytesMut;
+
+use super::codec::decode_unstamped;
+use super::{Command, CommandProperties};
+use crate::base::codec::Malformed;
+use crate::state_machine::cost::Workload;
+use crate::state_machine::restriction::Restriction;
+
+/// The bytes of a command, and all that a backend needs to know to queue and send them.
+///
+/// The caller's thread creates it. The command itself does not travel, because its values would
+/// take their memory twice, and the event loop would have to free them.
+#[derive(Clone, Debug)]
+pub struct EncodedCommand {
+    /// Free space for the header, then the command and its restriction.
+    pub payload: BytesMut,
+    pub properties: CommandProperties,
+    pub workload: Workload,
+    /// Whether a member relays the command for a client.
+    pub is_relayed: bool,
+    /// Whether the command is an attempt of a call of `transact`.
+    pub is_attempt: bool,
+}
+
+impl EncodedCommand {
+    pub fn new(command: &Command) -> Self {
+        Self::restricted(command, &Restriction::default())
+    }
+
+    pub fn restricted(command: &Command, restriction: &Restriction) -> Self {
+        let properties = command.properties();
+        Self {
+            payload: command.encode_as(properties.format, restriction),
+            properties,
+            workload: Workload::of(command),
+            is_relayed: restriction.client.is_some(),
+            is_attempt: restriction.attempt.is_some(),
+        }
+    }
+
+    /// Copies a command that the backend itself repeats. Such a command waits in no queue.
+    pub fn repeated(payload: &[u8], properties: CommandProperties) -> Self {
+        let payload = BytesMut::from(payload);
+        let workload = Workload::default();
+        Self { payload, properties, workload, is_relayed: false, is_attempt: false }
+    }
+
+    /// Moves the command out, and leaves its properties with an empty payload.
+    pub fn take(&mut self) -> Self {
+        let payload = std::mem::take(&mut self.payload);
+        Self { payload, workload: std::mem::take(&mut self.workload), ..*self }
+    }
+
+    /// Returns a copy of the command. Only a contended key, a full store and a lagging snapshot
+    /// need one.
+    pub fn decode(&self) -> Result<(Command, Restriction), Malformed> {
+        decode_unstamped(&self.payload)
+    }
+}

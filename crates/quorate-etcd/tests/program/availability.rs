@@ -14,17 +14,17 @@ use super::harness::{
     MemberAddresses, READY, assert_contains, connect, http_get, initial_cluster, is_skipped, keys,
     list_members, own_and_leader, put, range, start_cluster, wait_until,
 };
+use super::scenarios::{join_scenarios, spawn, spawn_long};
 
 #[test]
 fn members_start_lose_their_peers_and_stop() {
-    run_concurrently!(
-        a_follower_completes_its_writes_at_sigterm,
-        a_leader_completes_its_writes_at_sigint,
-        a_member_that_stops_withdraws_its_waiting_clients;
-        at full effort:
-        a_rolling_update_without_volumes_keeps_the_quorum,
-        clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them,
-    );
+    join_scenarios([
+        spawn(a_follower_completes_its_writes_at_sigterm),
+        spawn(a_leader_completes_its_writes_at_sigint),
+        spawn(a_member_that_stops_withdraws_its_waiting_clients),
+        spawn_long(a_rolling_update_without_volumes_keeps_the_quorum),
+        spawn_long(clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them),
+    ]);
 }
 
 async fn health(channel: &Channel) -> ServingStatus {

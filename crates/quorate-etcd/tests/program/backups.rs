@@ -14,21 +14,21 @@ use super::harness::{
     MemberAddresses, READY, connect, initial_cluster, keys, put, retry, start, start_cluster,
 };
 use super::membership::assert_members;
+use super::scenarios::{join_scenarios, spawn, spawn_long};
 
 const NO_EFFECT: &str = "the restore had no effect";
 const COMPLETE: &str = "the restore is complete";
 
 #[test]
 fn clusters_are_restored() {
-    run_concurrently!(
-        a_member_that_restarts_without_a_quorum_saves_its_data,
-        a_snapshot_begins_a_cluster_of_several_members;
-        at full effort:
-        a_member_that_is_restored_beside_a_quorum_joins_it_and_warns,
-        three_restored_members_end_in_one_cluster_and_only_another_snapshot_warns,
-        empty_members_join_a_restored_one,
-        a_member_that_was_restored_alone_refuses_a_list_with_others,
-    );
+    join_scenarios([
+        spawn(a_member_that_restarts_without_a_quorum_saves_its_data),
+        spawn(a_snapshot_begins_a_cluster_of_several_members),
+        spawn_long(a_member_that_is_restored_beside_a_quorum_joins_it_and_warns),
+        spawn_long(three_restored_members_end_in_one_cluster_and_only_another_snapshot_warns),
+        spawn_long(empty_members_join_a_restored_one),
+        spawn_long(a_member_that_was_restored_alone_refuses_a_list_with_others),
+    ]);
 }
 
 pub async fn download(channel: Channel) -> Vec<u8> {

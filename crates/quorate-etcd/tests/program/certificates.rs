@@ -20,6 +20,7 @@ use tokio_rustls::rustls::{ClientConfig, SupportedProtocolVersion};
 use super::harness::{
     MemberAddresses, READY, assert_contains, http_get, initial_cluster, put, range,
 };
+use super::scenarios::{join_scenarios, spawn};
 use super::tls::{
     DAY, authority, client_config, connect_tls, copy_fixtures, create, ip_of, leaf, leaf_for,
     open_stream,
@@ -27,11 +28,11 @@ use super::tls::{
 
 #[test]
 fn members_notice_changed_files_and_share_a_certificate() {
-    run_concurrently!(
-        a_removed_authority_ends_the_open_connections_of_its_clients,
-        the_time_to_expiry_is_a_metric_and_causes_a_warning,
-        members_share_one_self_signed_certificate,
-    );
+    join_scenarios([
+        spawn(a_removed_authority_ends_the_open_connections_of_its_clients),
+        spawn(the_time_to_expiry_is_a_metric_and_causes_a_warning),
+        spawn(members_share_one_self_signed_certificate),
+    ]);
 }
 
 /// Returns a certificate with the critical extension `certificatePolicies`.

@@ -11,16 +11,17 @@ use super::harness::{
     initial_cluster, keys, list_members, own_and_leader, put, remove_member, start_cluster,
     wait_until,
 };
+use super::scenarios::{join_scenarios, spawn};
 use super::tls::{connect_tls, make_certificates, tls_flags};
 
 #[test]
 fn clusters_begin_change_and_report() {
-    run_concurrently!(
-        systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster,
-        a_leader_hands_over_at_sigterm_and_comes_back_without_its_data,
-        a_member_joins_over_tls_and_exits_with_0_when_it_is_removed,
-        the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_etcd,
-    );
+    join_scenarios([
+        spawn(systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster),
+        spawn(a_leader_hands_over_at_sigterm_and_comes_back_without_its_data),
+        spawn(a_member_joins_over_tls_and_exits_with_0_when_it_is_removed),
+        spawn(the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_etcd),
+    ]);
 }
 
 async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {

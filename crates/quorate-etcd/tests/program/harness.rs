@@ -5,10 +5,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use futures_util::future::LocalBoxFuture;
 use quorate_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, kv_client::KvClient};
@@ -24,25 +22,7 @@ pub const TIMERS: &str = "--heartbeat-interval 40 --election-timeout 400";
 
 /// Runs the connections of all clients, so that they respond while a test waits for a process.
 /// Otherwise a member that stops would wait for them.
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
-
-/// The name and the function of a scenario.
-type NamedScenario = (&'static str, fn() -> LocalBoxFuture<'static, ()>);
-
-/// Runs each scenario in a thread with its name, and fails with the names of those that fail.
-pub fn run_scenarios(scenarios: &[NamedScenario]) {
-    let threads = Vec::from_iter(scenarios.iter().map(|&(name, scenario)| {
-        let thread = thread::Builder::new().name(name.to_owned());
-        (name, thread.spawn(move || RUNTIME.block_on(scenario())).unwrap())
-    }));
-    let mut failed = Vec::new();
-    for (name, thread) in threads {
-        if thread.join().is_err() {
-            failed.push(name);
-        }
-    }
-    assert!(failed.is_empty(), "these scenarios have failed: {failed:#?}");
-}
+pub static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// Prepares `program` to run in `dir`, in an empty environment. Spaces separate the arguments.
 pub fn command_in(dir: &Path, mut program: Command, args: &str) -> Command {

@@ -8,15 +8,16 @@ use super::harness::{
     MemberAddresses, READY, TIMERS, assert_contains, command_in, http_get, http_request,
     with_few_files,
 };
+use super::scenarios::{join_scenarios, spawn};
 
 const STATUS: &str = "POST /v3/maintenance/status";
 
 #[test]
 fn a_member_without_a_quorum_answers_over_http() {
-    run_concurrently!(
-        each_check_of_a_probe_has_a_name,
-        a_member_without_a_quorum_breaks_the_connections_of_v2_clients,
-    );
+    join_scenarios([
+        spawn(each_check_of_a_probe_has_a_name),
+        spawn(a_member_without_a_quorum_breaks_the_connections_of_v2_clients),
+    ]);
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ use super::harness::{
     MemberAddresses, READY, add_member, connect, http_get, initial_cluster, keys, list_members,
     own_and_leader, put, remove_member, start_cluster,
 };
+use super::scenarios::{join_scenarios, spawn, spawn_long};
 use super::tls::{connect_tls, make_certificates, tls_flags};
 
 const EXISTING: &str = "--initial-cluster-state existing";
@@ -21,20 +22,21 @@ const REMEDY: &str = "set initial-cluster-state to existing and list the running
 
 #[test]
 fn members_bootstrap_join_and_return() {
-    run_concurrently!(
-        a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin,
-        a_wiped_member_returns_with_unchanged_flags_and_a_new_id,
-        a_member_that_was_never_added_fails;
-        at full effort:
-        the_wiped_first_member_of_a_grown_cluster_bootstraps_nothing_in_the_state_existing,
-        the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new,
-        a_member_with_a_certificate_stops_a_sole_bootstrap_node,
-        health_checks_and_stray_connections_do_not_stop_a_sole_bootstrap_node,
-        a_member_that_a_cluster_refuses_is_not_advised_to_bootstrap_one,
-        a_cluster_shrinks_below_the_number_of_its_initial_members,
-        a_member_that_has_lost_its_log_returns_with_unchanged_flags,
-        an_old_copy_heals_once_and_then_ends_the_process_with_its_cause,
-    );
+    join_scenarios([
+        spawn(a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin),
+        spawn(a_wiped_member_returns_with_unchanged_flags_and_a_new_id),
+        spawn(a_member_that_was_never_added_fails),
+        spawn_long(
+            the_wiped_first_member_of_a_grown_cluster_bootstraps_nothing_in_the_state_existing,
+        ),
+        spawn_long(the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new),
+        spawn_long(a_member_with_a_certificate_stops_a_sole_bootstrap_node),
+        spawn_long(health_checks_and_stray_connections_do_not_stop_a_sole_bootstrap_node),
+        spawn_long(a_member_that_a_cluster_refuses_is_not_advised_to_bootstrap_one),
+        spawn_long(a_cluster_shrinks_below_the_number_of_its_initial_members),
+        spawn_long(a_member_that_has_lost_its_log_returns_with_unchanged_flags),
+        spawn_long(an_old_copy_heals_once_and_then_ends_the_process_with_its_cause),
+    ]);
 }
 
 /// Checks that the cluster has exactly these members, as voters with their current ids and URLs.

@@ -9,20 +9,20 @@ use quorate_tcp::internals::{TestProcess, reserve_address, reserve_port};
 use tempfile::TempDir;
 
 use super::harness::{READY, TIMERS, add_member, connect, keys, put, start_with};
+use super::scenarios::{join_scenarios, spawn, spawn_long};
 use super::tls::{authority, create, leaf};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 #[test]
 fn members_survive_bad_name_servers() {
-    run_concurrently!(
-        a_restarted_member_uses_slow_lookups_and_logs_them_once;
-        at full effort:
-        members_recover_after_a_restart_at_the_addresses_of_each_other,
-        members_with_a_wildcard_certificate_recover_at_the_addresses_of_each_other,
-        a_member_restarts_while_all_name_servers_are_dead,
-        the_gateway_and_a_new_member_use_slow_lookups,
-    );
+    join_scenarios([
+        spawn(a_restarted_member_uses_slow_lookups_and_logs_them_once),
+        spawn_long(members_recover_after_a_restart_at_the_addresses_of_each_other),
+        spawn_long(members_with_a_wildcard_certificate_recover_at_the_addresses_of_each_other),
+        spawn_long(a_member_restarts_while_all_name_servers_are_dead),
+        spawn_long(the_gateway_and_a_new_member_use_slow_lookups),
+    ]);
 }
 
 /// A directory for programs whose names are resolved by `name_server.c`.

@@ -17,24 +17,24 @@ use super::harness::{
     put, retry, start_cluster, wait_ready, wait_until,
 };
 use super::membership::assert_members;
+use super::scenarios::{join_scenarios, spawn, spawn_long};
 use super::tls::{make_certificates, peer_tls_flags};
 
 const MOVED: &str = "a member has moved to its new peer URLs";
 
 #[test]
 fn members_move_to_other_urls() {
-    run_concurrently!(
-        a_single_member_moves_after_its_update,
-        both_members_of_two_move_after_their_updates;
-        at full effort:
-        a_member_that_the_quorum_needs_can_be_forced_to_move,
-        wrong_urls_for_all_members_cost_no_quorum_and_can_be_corrected,
-        a_member_that_is_down_moves_and_then_returns_without_its_data,
-        the_url_of_an_added_member_can_be_corrected_before_it_starts,
-        a_member_keeps_the_token_of_its_first_start,
-        peer_tls_is_turned_on_member_by_member_under_load,
-        a_cluster_begins_with_urls_of_all_four_schemes,
-    );
+    join_scenarios([
+        spawn(a_single_member_moves_after_its_update),
+        spawn(both_members_of_two_move_after_their_updates),
+        spawn_long(a_member_that_the_quorum_needs_can_be_forced_to_move),
+        spawn_long(wrong_urls_for_all_members_cost_no_quorum_and_can_be_corrected),
+        spawn_long(a_member_that_is_down_moves_and_then_returns_without_its_data),
+        spawn_long(the_url_of_an_added_member_can_be_corrected_before_it_starts),
+        spawn_long(a_member_keeps_the_token_of_its_first_start),
+        spawn_long(peer_tls_is_turned_on_member_by_member_under_load),
+        spawn_long(a_cluster_begins_with_urls_of_all_four_schemes),
+    ]);
 }
 
 async fn id_of(member: &MemberAddresses) -> u64 {

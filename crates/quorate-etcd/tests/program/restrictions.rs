@@ -14,6 +14,7 @@ use super::certificates::{GuardedMember, concatenate, overwrite};
 use super::harness::{
     MemberAddresses, READY, assert_contains, initial_cluster, put, range, wait_ready,
 };
+use super::scenarios::{join_scenarios, spawn, spawn_long};
 use super::tls::{
     authority, client_config, connect_tls, copy_fixtures, create, leaf, leaf_for, open_stream,
 };
@@ -23,16 +24,15 @@ const REVOKED_SERIALS: [u64; 2] = [0x80, 0x02];
 
 #[test]
 fn restrictions_hold_for_members_and_open_connections() {
-    run_concurrently!(
-        versions_and_cipher_suites_are_enforced_on_both_ports,
-        a_revocation_ends_the_open_connections_of_a_client,
-        a_member_needs_one_of_the_allowed_names;
-        at full effort:
-        members_need_a_common_version_of_tls,
-        a_revocation_ends_the_open_connections_of_a_member,
-        a_member_connects_with_its_separate_certificate,
-        members_without_an_authority_only_encrypt,
-    );
+    join_scenarios([
+        spawn(versions_and_cipher_suites_are_enforced_on_both_ports),
+        spawn(a_revocation_ends_the_open_connections_of_a_client),
+        spawn(a_member_needs_one_of_the_allowed_names),
+        spawn_long(members_need_a_common_version_of_tls),
+        spawn_long(a_revocation_ends_the_open_connections_of_a_member),
+        spawn_long(a_member_connects_with_its_separate_certificate),
+        spawn_long(members_without_an_authority_only_encrypt),
+    ]);
 }
 
 /// Gives a certificate one of the [`REVOKED_SERIALS`].

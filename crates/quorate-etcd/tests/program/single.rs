@@ -13,15 +13,16 @@ use quorate_tcp::internals::{ProcessSignal, reserve_address};
 use super::harness::{
     MemberAddresses, READY, assert_contains, connect, http_get, keys, put, range, start,
 };
+use super::scenarios::{join_scenarios, spawn};
 use super::tls::{connect_tls, make_certificates, tls_flags};
 
 #[test]
 fn a_member_serves_tls_and_stops() {
-    run_concurrently!(
-        three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_data,
-        a_client_needs_a_certificate_of_the_authority,
-        auto_tls_generates_the_certificates,
-    );
+    join_scenarios([
+        spawn(three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_data),
+        spawn(a_client_needs_a_certificate_of_the_authority),
+        spawn(auto_tls_generates_the_certificates),
+    ]);
 }
 
 async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_data() {

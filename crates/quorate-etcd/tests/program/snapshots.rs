@@ -18,18 +18,19 @@ use super::backups::download;
 use super::directories::names_in;
 use super::harness::{MemberAddresses, READY, connect, initial_cluster, keys, put, range, start};
 use super::membership::assert_members;
+use super::scenarios::{join_scenarios, spawn};
 
 const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 #[test]
 fn the_files_of_etcd_become_members() {
-    run_concurrently!(
-        the_snapshots_of_etcd_keep_their_revisions_versions_and_leases,
-        a_backup_of_the_library_and_an_alarm_are_restored,
-        three_directories_of_the_restore_of_etcd_start_as_one_cluster_without_a_list,
-        a_member_that_etcd_has_restored_alone_ignores_a_list_with_others,
-        an_interrupted_conversion_starts_again_and_a_complete_one_does_not,
-    );
+    join_scenarios([
+        spawn(the_snapshots_of_etcd_keep_their_revisions_versions_and_leases),
+        spawn(a_backup_of_the_library_and_an_alarm_are_restored),
+        spawn(three_directories_of_the_restore_of_etcd_start_as_one_cluster_without_a_list),
+        spawn(a_member_that_etcd_has_restored_alone_ignores_a_list_with_others),
+        spawn(an_interrupted_conversion_starts_again_and_a_complete_one_does_not),
+    ]);
 }
 
 /// Returns a file that a real etcd has written. `interop/snapshots.py --corpus` creates them.

@@ -14,16 +14,17 @@ use super::harness::{
     MemberAddresses, READY, TIMERS, assert_contains, connect_endpoint, http_get, keys, put, start,
     start_with,
 };
+use super::scenarios::{join_scenarios, spawn};
 
 #[test]
 fn members_listen_on_each_kind_of_socket() {
-    run_concurrently!(
-        socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit,
-        each_wildcard_listens_on_both_ip_versions,
+    join_scenarios([
+        spawn(socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit),
+        spawn(each_wildcard_listens_on_both_ip_versions),
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
-        each_wildcard_works_on_a_machine_without_ipv6,
-        two_members_share_their_ports_only_with_socket_reuse_port,
-    );
+        spawn(each_wildcard_works_on_a_machine_without_ipv6),
+        spawn(two_members_share_their_ports_only_with_socket_reuse_port),
+    ]);
 }
 
 fn get_health(file: &Path) -> String {

@@ -15,15 +15,16 @@ use tonic::{Code, Request};
 
 use super::certificates::GuardedMember;
 use super::harness::{MemberAddresses, READY, connect, initial_cluster, put, range, retry, start};
+use super::scenarios::{join_scenarios, spawn};
 use super::snapshots::sample;
 use super::tls::connect_tls;
 
 #[test]
 fn users_work_without_a_quorum() {
-    run_concurrently!(
-        a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum,
-        a_member_that_may_have_missed_auth_enable_requires_root,
-    );
+    join_scenarios([
+        spawn(a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum),
+        spawn(a_member_that_may_have_missed_auth_enable_requires_root),
+    ]);
 }
 
 /// Returns a request with a new token of root.

@@ -230,7 +230,7 @@ pub(crate) async fn run_unless<T, U>(
     let mut steps = pin!(steps);
     poll_fn(|context| {
         // Poll `event` first, so that `steps` never runs after the event has happened. The event
-        // can be the loss of a lock, for example.
+        // can be the loss of a lock, for example. `future::select` does not promise an order.
         if let Poll::Ready(output) = event.as_mut().poll(context) {
             return Poll::Ready(Err(output));
         }

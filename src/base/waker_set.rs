@@ -9,6 +9,9 @@ use crate::base::application_code::contain_panics;
 use crate::base::sync::Mutex;
 
 /// The tasks that wait for one event. Each is woken at most once.
+///
+/// An `event_listener::Event` calls its wakers under its lock. A waker of the application may panic
+/// or poll its task immediately, so this set calls each one without a lock and contains its panic.
 #[derive(Debug, Default)]
 pub struct WakerSet {
     state: Mutex<WakerSetState>,

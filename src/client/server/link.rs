@@ -473,7 +473,7 @@ impl MemberLink {
             self.is_page_waiting = true;
             let client = Arc::clone(&self.client);
             self.spawn(Lane::Bulk, 0, async move {
-                client.respond_in_turn(bytes, std::future::ready(message)).await
+                client.respond_with_reservation(bytes, std::future::ready(message)).await
             });
             self.poll_requests();
         }

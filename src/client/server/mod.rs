@@ -14,6 +14,7 @@ mod watchers;
 use std::fmt;
 use std::sync::Arc;
 
+use async_lock::Semaphore;
 use bytes::Bytes;
 
 pub(crate) use self::connected::ConnectedClients;
@@ -198,7 +199,7 @@ impl ClientServer {
             presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
             name,
             server: Arc::clone(&self.shared),
-            scan_turn: tasks::ScanTurn::default(),
+            scan_permit: Semaphore::new(1),
             hand_overs: Arc::default(),
             workers: Mutex::default(),
             ponged_at: Mutex::new(now),
@@ -235,7 +236,9 @@ struct ServedClient {
     /// A handle that is restricted to the client's access rights.
     store: Store,
     server: Arc<ClientServerShared>,
-    scan_turn: tasks::ScanTurn,
+    /// Lets the link run one long read (a scan) at a time, because each scan collects its result in
+    /// memory. The `Mutex` of `async_lock` reads the real clock, which a simulation cannot repeat.
+    scan_permit: Semaphore,
     /// Each wait of this client for a hand-over has a clone, which counts them.
     hand_overs: Arc<()>,
     /// The workers that have waited for a hand-over on this link.
@@ -275,18 +278,28 @@ impl ServedClient {
                 }
                 steps.complete().await
             };
-            return Box::pin(self.respond_in_turn(bytes, produce)).await;
+            return Box::pin(self.respond_with_reservation(bytes, produce)).await;
         }
         match steps {
             Steps::Done(response) => Ok(response),
-            steps @ Steps::Left(_) => Box::pin(self.scan_turn.run(steps.complete())).await,
+            steps @ Steps::Left(_) => Box::pin(self.run_scan(steps.complete())).await,
         }
     }
 
-    async fn respond_in_turn<R>(&self, bytes: usize, produce: impl Future<Output = R>) -> R {
+    async fn respond_with_reservation<R>(
+        &self,
+        bytes: usize,
+        produce: impl Future<Output = R>,
+    ) -> R {
         // A larger response becomes an error before its values are read.
         let bytes = bytes.min(max_response_bytes(self.store.backend_limits().max_request_bytes));
-        self.scan_turn.run(self.large_response.respond(bytes, produce)).await
+        self.run_scan(self.large_response.respond(bytes, produce)).await
+    }
+
+    /// Waits until no other scan of the link runs, and then runs `scan`.
+    async fn run_scan<R>(&self, scan: impl Future<Output = R>) -> R {
+        let _permit = self.scan_permit.acquire().await;
+        scan.await
     }
 
     fn ponged_at(&self) -> Instant {

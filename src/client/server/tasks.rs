@@ -6,11 +6,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::base::sync::atomic::{AtomicBool, Ordering};
-use crate::base::waker_set::WakerSet;
 use crate::client::frame::MemberMessage;
 use crate::mvcc::watch::NotifierQueue;
 
 /// A set of futures. Each produces one message for the client.
+///
+/// The memory of a link is bounded only if a cancelled request is freed immediately. `async_task`
+/// and an abortable future in a `FuturesUnordered` keep it until the link reaches its queued poll,
+/// and a client can cancel requests faster than that.
 #[derive(Default)]
 pub(super) struct LinkTasks {
     tasks: BTreeMap<u64, LinkTask>,
@@ -96,30 +99,25 @@ impl LinkTasks {
     }
 }
 
-/// An async lock that lets a link run only one long read (a scan) at a time, because each scan
-/// collects its result in memory.
-#[derive(Default)]
-pub(super) struct ScanTurn {
-    is_taken: AtomicBool,
-    waiting: Arc<WakerSet>,
-}
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
 
-/// Releases the `ScanTurn` when it is dropped.
-struct ScanGuard<'a>(&'a ScanTurn);
+    use super::*;
 
-impl ScanTurn {
-    /// Waits until no other scan of the link runs, and then runs `scan`.
-    pub(super) async fn run<R>(&self, scan: impl Future<Output = R>) -> R {
-        let try_take = || !self.is_taken.swap(true, Ordering::SeqCst);
-        self.waiting.wait_until(try_take).await;
-        let _guard = ScanGuard(self);
-        scan.await
-    }
-}
-
-impl Drop for ScanGuard<'_> {
-    fn drop(&mut self) {
-        self.0.is_taken.store(false, Ordering::SeqCst);
-        WakerSet::wake(&self.0.waiting);
+    #[test]
+    fn a_cancelled_task_frees_its_request_although_its_poll_is_queued() {
+        let request = Arc::new(());
+        let mut tasks = LinkTasks::default();
+        for _ in 0..2 {
+            let request = Arc::clone(&request);
+            tasks.spawn(7, 100, async move {
+                let _request = request;
+                pending().await
+            });
+        }
+        assert_eq!((Arc::strong_count(&request), tasks.bytes()), (2, 100));
+        tasks.cancel(7);
+        assert_eq!((Arc::strong_count(&request), tasks.bytes()), (1, 0));
     }
 }

@@ -191,7 +191,8 @@ impl Cluster {
 
     /// Starts a task. It runs while the cluster runs, in an order that depends only on the seed.
     ///
-    /// A task that holds a clone of the cluster and never ends keeps the cluster in memory.
+    /// A task that holds a clone of the cluster and never ends keeps the cluster in memory. If the
+    /// cluster drops an unfinished task and a destructor of that task panics, the process aborts.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.shared.tasks.spawn(task);
     }

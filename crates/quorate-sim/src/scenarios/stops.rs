@@ -4,6 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select;
 use parking_lot::Mutex;
 
 use super::Scenario;
@@ -198,15 +199,7 @@ impl Work {
 
 /// Runs `steps`, and drops them when `event` completes.
 async fn drop_at(event: impl Future, steps: impl Future) {
-    let mut event = Box::pin(event);
-    let mut steps = Box::pin(steps);
-    std::future::poll_fn(|context| {
-        if event.as_mut().poll(context).is_ready() || steps.as_mut().poll(context).is_ready() {
-            return std::task::Poll::Ready(());
-        }
-        std::task::Poll::Pending
-    })
-    .await;
+    select(Box::pin(event), Box::pin(steps)).await;
 }
 
 /// Returns how long after the start of the first holder's work the next holder starts.

@@ -3,15 +3,15 @@
 //! A missing wake-up would otherwise stay hidden if the task wakes for another reason.
 
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 
-use crate::clock::{Clock, Sleep};
+use crate::clock::Clock;
 
 /// A waker that records that it was called, and then wakes the task.
 #[derive(Debug)]
@@ -53,35 +53,26 @@ impl WakeTracker {
     }
 }
 
-/// A future with a time limit. It is polled only after it has called its waker.
-pub(crate) struct Timeout<F> {
-    future: Pin<Box<F>>,
-    waker: Arc<WakeTracker>,
-    sleep: Sleep,
-}
-
 /// Waits for `future` for up to `limit`. The output is `None` if the limit expires first.
-pub(crate) fn with_timeout<F: Future>(clock: &Clock, limit: Duration, future: F) -> Timeout<F> {
-    Timeout { future: Box::pin(future), waker: WakeTracker::new(), sleep: clock.sleep(limit) }
-}
-
-impl<F: Future> Future for Timeout<F> {
-    type Output = Option<F::Output>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = &mut *self;
-        let polled =
-            this.waker.poll_if_woken(context, |context| this.future.as_mut().poll(context));
-        match polled {
-            Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending => Pin::new(&mut this.sleep).poll(context).map(|()| None),
+///
+/// The future is polled only after it has called its waker.
+pub(crate) fn with_timeout<F: Future>(
+    clock: &Clock,
+    limit: Duration,
+    future: F,
+) -> impl Future<Output = Option<F::Output>> + use<F> {
+    let race = select(Box::pin(when_woken(future)), clock.sleep(limit));
+    async move {
+        match race.await {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
         }
     }
 }
 
 /// Runs `future`, and polls it only after it has called its waker.
 ///
-/// A [`Sleep`] schedules an event at each poll, so this also keeps a sleep in a busy task cheap.
+/// A `Sleep` schedules an event at each poll, so this also keeps a sleep in a busy task cheap.
 pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
     let tracker = WakeTracker::new();
     let mut future = Box::pin(future);
@@ -90,11 +81,8 @@ pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
 
 /// Runs `future`. If `event` completes first, drops `future` and returns `None`.
 pub(super) async fn unless<F: Future>(event: impl Future, future: F) -> Option<F::Output> {
-    let mut event = Box::pin(when_woken(event));
-    let mut future = Box::pin(when_woken(future));
-    poll_fn(|context| match event.as_mut().poll(context) {
-        Poll::Ready(_) => Poll::Ready(None),
-        Poll::Pending => future.as_mut().poll(context).map(Some),
-    })
-    .await
+    match select(Box::pin(when_woken(event)), Box::pin(when_woken(future))).await {
+        Either::Left(_) => None,
+        Either::Right((output, _)) => Some(output),
+    }
 }

@@ -1,11 +1,9 @@
 //! Random use of elections: clients work as leaders and observe elections.
 
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 
 use super::request::draw_election;
 use super::{HeldSession, Holder, MAX_WAKE_DELAY};
@@ -86,16 +84,12 @@ impl Holder {
 
         let grant = work.grant.clone();
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 3);
-        let mut outranked = leadership.outranked();
-        let mut work = Box::pin(work.run(&leadership));
         // After a freeze, the work can be woken first. So each poll begins with the notice.
-        let run = poll_fn(move |context| match Pin::new(&mut outranked).poll(context) {
-            Poll::Ready(()) => Poll::Ready(None),
-            Poll::Pending => work.as_mut().poll(context).map(Some),
-        });
+        let run = select(leadership.outranked(), Box::pin(work.run(&leadership)));
         let ended = with_timeout(&self.cluster.clock(), limit, run).await;
+        let is_outranked = ended.map(|ended| matches!(ended, Either::Left(_)));
         self.checks.end_work(&grant);
-        let Some(completed) = ended else {
+        let Some(is_outranked) = is_outranked else {
             if self.is_wake_late(held) {
                 let max_delay = MAX_WAKE_DELAY;
                 self.cluster.fail(format!(
@@ -107,7 +101,7 @@ impl Holder {
         if leadership.is_lost() {
             return;
         }
-        if completed.is_none() {
+        if is_outranked {
             self.cluster.record_rare_path(RarePath::LeaderOutranked);
         }
         // After an error, the leader resigns in the background.

@@ -25,9 +25,6 @@ pub struct Failure {
     /// The command that reproduces the failure, if [`Builder::replay`](crate::Builder::replay) has
     /// set one.
     pub replay: Option<String>,
-    /// The calls of the clients and their results, if a `selftest` run recorded them.
-    #[doc(hidden)]
-    pub history: String,
 }
 
 impl Failure {
@@ -44,7 +41,6 @@ impl Failure {
             message: "the simulation ended for an unknown reason".to_owned(),
             events: Vec::new(),
             replay: None,
-            history: String::new(),
         }
     }
 }

@@ -2,12 +2,7 @@
 //!
 //! A history contains only what clients can observe: each call, the member that received it, when
 //! it began, when it ended, and its response. A history grows without limit, so clients must limit
-//! the number of their calls. `check/replay.rs` checks the responses, and `edn.rs` exports
-//! histories for other checkers.
-
-mod edn;
-#[cfg(test)]
-mod tests;
+//! the number of their calls. `check/replay.rs` checks the responses.
 
 use std::fmt;
 
@@ -71,8 +66,6 @@ impl StateVersion {
 /// The state of the cluster when a call began.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CallStart {
-    /// The number of times that the member had restarted before the call.
-    pub boot: u32,
     /// The highest log index that any member had applied.
     pub(crate) applied: Index,
     /// The state of the member that receives the call.
@@ -243,8 +236,8 @@ impl RecordedCall {
 impl fmt::Display for RecordedCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self.response() {
-            Some(response) => format!("{} -> {response}", self.op),
-            None => format!("{} -> no response", self.op),
+            Some(response) => format!("{:?} -> {response:?}", self.op),
+            None => format!("{:?} -> no response", self.op),
         };
         let Self { client, member, .. } = self;
         write!(f, "client {client} at member {member}: {text:.MAX_CALL_CHARS$}")

@@ -49,9 +49,6 @@ pub(crate) struct Options {
     /// Also print every event, one in each line
     #[arg(long, requires = "replay")]
     pub(crate) trace: bool,
-    /// Also write the client calls and their results in EDN, for other checkers
-    #[arg(long, value_name = "FILE", requires = "replay")]
-    pub(crate) history: Option<String>,
     /// Clients use leases and locks instead of reads and writes
     #[arg(long)]
     pub(crate) holders: bool,
@@ -138,10 +135,9 @@ mod tests {
             replay: Some(7),
             profiles: vec![Profile::Disk],
             trace: true,
-            history: Some("calls.edn".to_owned()),
             ..Options::default()
         };
-        let line = "--replay 7 --profile disk --trace --history calls.edn";
+        let line = "--replay 7 --profile disk --trace";
         assert_eq!(parsed(line).unwrap(), replay);
         assert_eq!(parsed("--replay 7 --help").unwrap_err().kind(), ErrorKind::DisplayHelp);
     }

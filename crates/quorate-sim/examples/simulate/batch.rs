@@ -120,9 +120,6 @@ pub(crate) fn new_run(job: SeedRun, options: &Options) -> Run {
     if options.trace {
         run = run.trace();
     }
-    if options.history.is_some() {
-        run = run.history();
-    }
     run
 }
 

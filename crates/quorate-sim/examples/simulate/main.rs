@@ -19,7 +19,7 @@
     clippy::cast_precision_loss,
     clippy::exit,
     clippy::print_stderr,
-    reason = "a program, which uses threads, files, a clock and the terminal"
+    reason = "a program, which uses threads, a clock and the terminal"
 )]
 #![cfg_attr(test, allow(clippy::panic, clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -27,9 +27,9 @@ mod args;
 mod batch;
 mod summary;
 
+use std::env;
 use std::io::{self, Write};
 use std::process::ExitCode;
-use std::{env, fs};
 
 use args::Options;
 use batch::SeedRun;
@@ -39,9 +39,6 @@ use summary::Summary;
 
 /// The exit status after a failed run, or if a batch does not meet the conditions of `--strict`.
 const EXIT_FAILED: u8 = 1;
-
-/// The exit status for invalid arguments.
-const EXIT_INVALID_ARGUMENTS: u8 = 2;
 
 fn main() -> ExitCode {
     let options = args::parse(env::args().skip(1)).unwrap_or_else(|error| error.exit());
@@ -79,17 +76,11 @@ fn run_batch(options: &Options) -> ExitCode {
 fn replay(seed: u64, options: &Options) -> ExitCode {
     let profile = options.profiles.first().copied().unwrap_or_default();
     let result = batch::new_run(SeedRun { seed, profile }, options).run();
-    let (history, events) = match &result {
-        Ok(report) => (&report.history, &report.trace),
-        Err(failure) => (&failure.history, &failure.events),
-    };
-    if let Some(file) = &options.history
-        && let Err(error) = fs::write(file, history)
-    {
-        eprintln!("error: {file}: {error}");
-        return ExitCode::from(EXIT_INVALID_ARGUMENTS);
-    }
     if options.trace {
+        let events = match &result {
+            Ok(report) => &report.trace,
+            Err(failure) => &failure.events,
+        };
         for event in events {
             print(&format!("{event}\n"));
         }

@@ -392,7 +392,7 @@ impl Replay {
         let before = self.model.revision();
         let expected = self.model.apply(&op);
         if response != expected {
-            return Err(format!("INV-1: {op} -> {response}, expected {expected}"));
+            return Err(format!("INV-1: {op:?} -> {response:?}, expected {expected:?}"));
         }
         self.record_applied(origin);
 

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use self::bootstrap::BootstrapPlan;
 use self::loops::LoopChecks;
@@ -241,9 +240,7 @@ impl Run {
         self
     }
 
-    /// Keeps the clients' calls and results in [`Report::history`] or [`Failure::history`].
-    ///
-    /// The format is the one that Jepsen uses: EDN, with one event per line.
+    /// Keeps the clients' calls and results as text in [`Report::history`], to compare two runs.
     pub fn history(mut self) -> Self {
         self.history = true;
         self
@@ -288,23 +285,14 @@ impl Run {
     ///
     /// Fails if a guarantee was violated, or if anything panicked.
     pub fn run(&self) -> Result<Report, Failure> {
-        let history = Arc::<Mutex<History>>::default();
-        let result = catch_unwind(AssertUnwindSafe(|| self.run_recorded(&history)));
-        let result = result.unwrap_or_else(|panic| {
+        let result = catch_unwind(AssertUnwindSafe(|| self.simulate()));
+        result.unwrap_or_else(|panic| {
             let message = format!("panic: {}", panic_text(&*panic));
             Err(Failure { message, replay: Some(self.command()), ..Failure::unknown(self.seed) })
-        });
-        if !self.history {
-            return result;
-        }
-        let history = history.lock().edn();
-        match result {
-            Ok(report) => Ok(Report { history, ..report }),
-            Err(failure) => Err(Failure { history, ..failure }),
-        }
+        })
     }
 
-    fn run_recorded(&self, history: &Arc<Mutex<History>>) -> Result<Report, Failure> {
+    fn simulate(&self) -> Result<Report, Failure> {
         let mut rng = SimRng::for_component(self.seed, "run");
         let mut settings = RunSettings::draw(&mut rng);
         settings.members = self.members.unwrap_or(settings.members);
@@ -347,9 +335,8 @@ impl Run {
         cluster.shared.world.lock().set_watch_limits(watchers.watch_limits);
 
         let watch_checks = WatchChecks::new(&cluster, max_pinned);
-        let history = Arc::clone(history);
         let replay = Arc::clone(&watch_checks.replay);
-        let recorder = CheckedCaller { cluster: cluster.clone(), history, replay };
+        let recorder = CheckedCaller { cluster: cluster.clone(), history: Arc::default(), replay };
         let endpoints = Endpoints::new(&cluster, &watch_checks.replay);
         if let Some(plan) = loops {
             let checks = LoopChecks::start(&endpoints, plan);
@@ -550,7 +537,7 @@ impl Run {
             paths: counts.paths,
             trace_hash: cluster.trace_hash(),
             trace,
-            history: String::new(),
+            history: if self.history { format!("{history:?}") } else { String::new() },
         }
     }
 }

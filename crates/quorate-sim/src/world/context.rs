@@ -97,7 +97,6 @@ impl Context {
                 message,
                 events: self.trace.kept_lines(),
                 replay: self.replay.clone(),
-                history: String::new(),
             });
         }
     }

@@ -7,7 +7,7 @@
     reason = "a test may panic, and starts a process whose output it reads"
 )]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
@@ -175,35 +175,5 @@ fn a_run_is_the_same_in_another_process() {
 fn print_traces() {
     if std::env::var_os("QUORATE_SIM_PRINT_TRACES").is_some() {
         print!("\n{}", describe_runs());
-    }
-}
-
-/// External checkers require that each process in a history has one pending call at a time, and
-/// does not continue after an unknown outcome.
-#[test]
-fn a_process_has_one_pending_call() {
-    for seed in sample(3, 0..5) {
-        let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
-        let mut pending = BTreeSet::new();
-        let mut last = 0_u64;
-        for (index, line) in report.history.lines().enumerate() {
-            let field = |name: &str| {
-                let rest = line.split_once(name).unwrap().1;
-                rest.split([',', ' ', '}']).next().unwrap().to_owned()
-            };
-            assert_eq!(field(":index "), index.to_string());
-            let time = field(":time ").parse().unwrap();
-            assert!(last <= time, "seed {seed}: {line}");
-            last = time;
-            let process = field(":process ");
-            let kind = field(":type :");
-            let is_allowed = match kind.as_str() {
-                "invoke" => pending.insert(process),
-                // The process stays pending, so that it can never make another call.
-                "info" => pending.contains(&process),
-                _ => pending.remove(&process),
-            };
-            assert!(is_allowed, "seed {seed}: {line}");
-        }
     }
 }

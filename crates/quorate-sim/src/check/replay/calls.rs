@@ -33,7 +33,6 @@ impl Replay {
         let member = self.member(node);
         let revision = self.clients.get(node).map_or(member.revision, |client| client.seen);
         CallStart {
-            boot: member.boot.saturating_sub(1),
             applied: self.last_index().unwrap_or_default(),
             member: StateVersion { revision, compacted: member.compacted },
             acknowledged: self.acknowledged,
@@ -85,7 +84,8 @@ impl Replay {
         }
         Err(match self.unconfirmed.iter().find(|write| write.matches_call(call)) {
             Some(write) => {
-                format!("INV-1: wrong response, expected {:.1000}", write.response.to_string())
+                let expected = format!("{:?}", write.response);
+                format!("INV-1: wrong response, expected {expected:.1000}")
             }
             None => "LIN-15: a response to a write that has not taken effect".to_owned(),
         })
@@ -145,7 +145,8 @@ impl Replay {
             (true, true) => "INV-3",
             (true, false) => "INV-1",
         };
-        Err(format!("{rule}: wrong response, expected {:.1000}", expected.to_string()))
+        let expected = format!("{expected:?}");
+        Err(format!("{rule}: wrong response, expected {expected:.1000}"))
     }
 
     /// Checks that each change in `unconfirmed` comes from a call whose outcome is unknown.
@@ -164,7 +165,7 @@ impl Replay {
             let op = &write.op;
             return Err(match calls.iter().find(|call| write.matches_call(call)) {
                 Some(call) => format!("SEL-12, INV-6: entry {index} applied this write: {call}"),
-                None => format!("INV-1: no call explains entry {index}: {op}"),
+                None => format!("INV-1: no call explains entry {index}: {op:?}"),
             });
         }
         Ok(())

@@ -171,7 +171,7 @@ impl Replay {
             (Command::Txn(txn), CommandResponse::Txn(done)) => {
                 let op = Operation::Txn { txn: txn.clone(), serializable: false };
                 let CallResponse::Txn { succeeded, .. } = self.model.apply(&op) else {
-                    return Err(format!("INV-1: {op} is applied, expected a rejection"));
+                    return Err(format!("INV-1: {op:?} is applied, expected a rejection"));
                 };
                 succeeded == done.succeeded && self.change_jobs(&commands, &job_responses(done), at)
             }

@@ -33,7 +33,6 @@ fn repository_path(line: &str) -> Option<&str> {
         "benches/",
         "fuzz/",
         "deploy/",
-        "findings/",
     ];
     let words = line.split(|c: char| !c.is_ascii_alphanumeric() && !"_-./:".contains(c));
     words.map(|word| word.trim_matches(['.', '/', ':'])).find(|word| {

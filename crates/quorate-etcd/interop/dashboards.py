@@ -92,7 +92,8 @@ class Monitoring:
         eventually(lambda: expect(self.values(query), [1]))
 
     def the_other_members_report_a_lost_member(self):
-        # In this alert, `up` hides the reports: see findings/etcd-alert-misses-unscraped-member.sh.
+        # The alert is "down `or` unreachable". Its left side has the value 0 with the same labels,
+        # so `up` hides the reports of the other members.
         query = next(query for query in queries_in(self.alerts) if "sent_failures" in query)
         query = query.replace("up{", "no_metric{")
         expect(self.values(query), [])

@@ -35,7 +35,7 @@
 //! - R6: Never use the number of a read round twice (`read_rounds.rs`), and pass no read request
 //!   to the crate. A read round confirms the leader before a member serves reads.
 //! - R7: A leader that a configuration change demotes or removes steps down before the change is
-//!   applied.
+//!   applied. The crate would let a removed leader send heartbeats and drop every proposal.
 //! - R8: Apply a configuration change before advancing the applied index past it. Otherwise the
 //!   crate never leaves a joint configuration.
 //! - R9: Start no election while a snapshot is being installed.

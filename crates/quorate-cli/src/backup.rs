@@ -1,27 +1,29 @@
 //! The command `backup`, which never replaces a file.
 
 use std::io::Seek;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use clap::ArgMatches;
 use quorate::Backup;
 
+use crate::arguments::StateSource;
 use crate::cluster::Cluster;
 use crate::output::Output;
 use crate::{commands, rows};
 
 /// Writes a temporary file, and renames it to the output once it is durable and verified.
-pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let output = commands::path_of(arguments, "output");
+pub(crate) fn run(
+    StateSource { source, options }: &StateSource,
+    output: &Path,
+    cluster: impl FnOnce() -> Result<Cluster>,
+    out: &mut Output,
+) -> Result<()> {
     ensure!(output != Path::new("-"), "a backup cannot go to the standard output: name a file");
     let output = std::path::absolute(output)?;
     let failed = || format!("cannot create {}", output.display());
     ensure!(output.symlink_metadata().is_err(), "{} exists: choose a new name", output.display());
     let dir = output.parent().unwrap_or(Path::new(".")).canonicalize().with_context(failed)?;
-    for input in
-        ["path", "wal-dir"].into_iter().filter_map(|name| arguments.get_one::<PathBuf>(name))
-    {
+    for input in source.path.iter().chain(&source.directory.wal_dir) {
         let is_inside = input.canonicalize().is_ok_and(|input| dir.starts_with(input));
         ensure!(!is_inside, "{} is inside the input: choose another directory", output.display());
     }
@@ -32,17 +34,17 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
     let file = file.with_context(failed)?;
     let mut ends_early = None;
-    let written = if arguments.contains_id("path") {
+    let written = if let Some(path) = &source.path {
         // Do not keep the loaded state beyond this block, because verifying the backup needs the
         // same amount of memory again.
-        let state = commands::load(arguments, commands::INPUT, out)?;
+        let state = commands::load(path, &source.directory, options.salvage, out)?;
         ends_early = Some(commands::early_end(state.status()).is_some());
         state.write_backup(file.as_file()).map(Some).map_err(anyhow::Error::from)
     } else {
-        Cluster::new(arguments)?.on_node(out, |_, node| {
+        cluster()?.on_node(out, |_, node| {
             let mut file = file.as_file();
             file.set_len(0).and_then(|()| file.rewind()).with_context(failed)?;
-            if arguments.get_flag("salvage") {
+            if options.salvage {
                 return Ok(Some(node.admin.salvage(file)?));
             }
             node.admin.backup(file)?;

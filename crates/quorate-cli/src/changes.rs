@@ -4,16 +4,16 @@ use std::io::{Read, stdin};
 use std::ops::ControlFlow;
 
 use anyhow::Result;
-use clap::ArgMatches;
 use quorate::inspect::{StateQuery, StateRow};
-use quorate::{Bytes, Error, ErrorKind, KeyRange, LeaseId, Revision};
+use quorate::{Bytes, Error, ErrorKind, LeaseId, Revision};
 
+use crate::arguments::{KeySelection, Put, SchedulesCommand};
 use crate::cluster::Cluster;
-use crate::commands::range;
 use crate::output::Field::Number;
 use crate::output::Output;
+use crate::rows;
 use crate::text::escape;
-use crate::{rows, values};
+use crate::values::Decoder;
 
 /// The limit for a value from standard input. No member accepts a larger request.
 const MAX_VALUE_BYTES: u64 = 64 << 20;
@@ -28,12 +28,17 @@ fn is_reserved(key: &[u8]) -> bool {
     key.windows(RESERVED_MARKER.len()).any(|part| part == RESERVED_MARKER)
 }
 
-pub(crate) fn put(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let key = &values::required(arguments, "key")?;
-    let mut value = values::bytes(arguments, "value")?.unwrap_or_default();
-    if arguments.get_flag("stdin") {
+pub(crate) fn put(
+    cluster: &Cluster,
+    arguments: &Put,
+    decoder: Decoder,
+    out: &mut Output,
+) -> Result<()> {
+    let key = &decoder.bytes("KEY", &arguments.key)?;
+    let mut value = decoder.optional("VALUE", arguments.value.as_deref())?.unwrap_or_default();
+    if arguments.stdin {
         stdin().take(MAX_VALUE_BYTES + 1).read_to_end(&mut value)?;
-        values::check_empty(arguments, "the standard input", &value)?;
+        decoder.check_empty("the standard input", &value)?;
     }
     if is_reserved(key) {
         out.confirm(format_args!("overwrite {}, a key of a lock or a similar type", escape(key)))?;
@@ -43,13 +48,14 @@ pub(crate) fn put(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
     Ok(())
 }
 
-fn selected(arguments: &ArgMatches) -> Result<KeyRange> {
-    values::bytes(arguments, "key")?.map_or_else(|| range(arguments), |key| Ok(KeyRange::key(key)))
-}
-
 /// Deletes the selected keys. Returns whether there was a key to delete.
-pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let range = selected(arguments)?;
+pub(crate) fn delete(
+    cluster: &Cluster,
+    keys: &KeySelection,
+    decoder: Decoder,
+    out: &mut Output,
+) -> Result<bool> {
+    let range = decoder.selection(keys)?;
     let store = cluster.store(out)?;
     // Count the keys for the confirmation prompt. Continue without a count if permission is denied,
     // because a client may be allowed to delete keys but not to read them.
@@ -60,7 +66,8 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
             return Ok(false);
         }
         Ok(count) if range.single().is_none() => {
-            let prefix = values::bytes(arguments, "prefix")?.filter(|prefix| !prefix.is_empty());
+            let prefix = decoder.optional("--prefix", keys.range.prefix.as_deref())?;
+            let prefix = prefix.filter(|prefix| !prefix.is_empty());
             let prefix = prefix.map(|prefix| format!("the prefix {}", escape(&prefix)));
             let place = prefix.unwrap_or_else(|| format!("the range {range:?}"));
             let kept = if is_reserved(range.start()) { "" } else { ", but no locks or jobs" };
@@ -76,10 +83,16 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
 }
 
 /// Prints changes until the output is closed.
-pub(crate) fn watch(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let mut watch = cluster.store(out)?.watch(selected(arguments)?).include_reserved();
-    if let Some(revision) = arguments.get_one("revision") {
-        watch = watch.from_revision(Revision::new(*revision));
+pub(crate) fn watch(
+    cluster: &Cluster,
+    keys: &KeySelection,
+    from: Option<Revision>,
+    decoder: Decoder,
+    out: &mut Output,
+) -> Result<()> {
+    let mut watch = cluster.store(out)?.watch(decoder.selection(keys)?).include_reserved();
+    if let Some(revision) = from {
+        watch = watch.from_revision(revision);
     }
     for batch in watch.start()? {
         for event in batch.map_err(Error::from)?.events() {
@@ -101,9 +114,8 @@ fn first_names(all: &[Bytes]) -> String {
 }
 
 /// Revokes a lease. Returns whether the lease existed.
-pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+pub(crate) fn revoke(cluster: &Cluster, lease: LeaseId, out: &mut Output) -> Result<bool> {
     let store = cluster.store(out)?;
-    let lease = *arguments.get_one::<LeaseId>("lease").expect("it is required");
     let found = store.time_to_live(lease).keys().timeout(cluster.timeout).wait()?;
     if found.granted.is_none() {
         out.note("the lease does not exist, or this client may not see it");
@@ -139,16 +151,18 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
 /// Runs the command `schedules`. Returns false if there is no cursor to reset.
 pub(crate) fn schedules(
     cluster: &Cluster,
-    arguments: &ArgMatches,
+    command: Option<&SchedulesCommand>,
+    decoder: Decoder,
     out: &mut Output,
 ) -> Result<bool> {
-    let Some(arguments) = arguments.subcommand_matches("reset") else {
+    let Some(SchedulesCommand::Reset { name, scope, empty, .. }) = command else {
         let overview = crate::commands::overview(cluster, out)?;
         out.rows(overview.schedules.iter().map(rows::schedule));
         return Ok(true);
     };
-    let scope = values::bytes(arguments, "scope")?;
-    let name = values::texts(arguments, "name")?.pop();
+    let decoder = decoder.with(*empty);
+    let scope = decoder.optional("--scope", scope.as_deref())?;
+    let name = name.as_ref().map(|name| decoder.text("NAME", name)).transpose()?;
     let store = cluster.store(out)?;
     let schedules = scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).schedules();
     let mut ahead = schedules.list().timeout(cluster.timeout).wait()?;

@@ -2,21 +2,21 @@
 
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::ArgMatches;
 use quorate::admin::{Admin, NodeSummary};
 use quorate::inspect::{StateQuery, StateRow};
 use quorate::{Error, ErrorKind, Store, WriteOutcome};
 use quorate_tcp::Tls;
 use quorate_tcp::internals::{DevFolder, OPERATOR, client_credentials};
 
+use crate::arguments::ClusterOptions;
+use crate::describe;
 use crate::output::{Output, SearchedKeys};
-use crate::{describe, values};
+use crate::values::Decoder;
 
 /// The pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ pub(crate) struct Cluster {
     tls: Option<Tls>,
     pub(crate) timeout: Duration,
     /// The value of `--node`. If it is set, only the node with this name may be chosen.
-    node: Option<String>,
+    pub(crate) node: Option<String>,
 }
 
 /// A node that has answered.
@@ -48,13 +48,11 @@ pub(crate) struct FailedEndpoint {
 pub(crate) type NodeAnswer = Result<ClusterNode, FailedEndpoint>;
 
 impl Cluster {
-    pub(crate) fn new(arguments: &ArgMatches) -> Result<Self> {
-        let endpoints = arguments.get_many::<String>("endpoints").into_iter().flatten();
-        let mut endpoints: Vec<_> =
-            endpoints.filter(|endpoint| !endpoint.trim().is_empty()).cloned().collect();
-        let mut credentials = arguments.get_one::<PathBuf>("credentials").cloned();
-        let files =
-            ["tls-ca", "tls-cert", "tls-key"].map(|name| arguments.get_one::<PathBuf>(name));
+    pub(crate) fn new(options: &ClusterOptions, decoder: Decoder) -> Result<Self> {
+        let mut endpoints = options.endpoints.clone();
+        endpoints.retain(|endpoint| !endpoint.trim().is_empty());
+        let mut credentials = options.credentials.clone();
+        let files = [&options.tls_ca, &options.tls_cert, &options.tls_key].map(Option::as_ref);
         // Credentials show that the operator means a real cluster, and has forgotten its endpoints.
         let is_dev = endpoints.is_empty() && credentials.is_none() && files == [None; 3];
         if is_dev {
@@ -70,7 +68,7 @@ impl Cluster {
              QUORATE_ENDPOINTS; without credentials, the CLI uses a dev replica in ./.quorate"
         );
         let tls = match (&credentials, files) {
-            _ if arguments.get_flag("no-tls") => None,
+            _ if options.no_tls => None,
             (Some(file), [None, None, None]) => {
                 Some(client_credentials(file).context("--credentials (QUORATE_CREDENTIALS)")?)
             }
@@ -82,9 +80,8 @@ impl Cluster {
                  or --tls-ca, --tls-cert and --tls-key, or --no-tls"
             ),
         };
-        let timeout = *arguments.get_one("timeout").expect("it has a default");
-        let node = values::texts(arguments, "node")?.pop();
-        Ok(Self { endpoints, is_dev, tls, timeout, node })
+        let node = options.node.as_ref().map(|name| decoder.text("--node", name)).transpose()?;
+        Ok(Self { endpoints, is_dev, tls, timeout: options.timeout, node })
     }
 
     /// Connects as an ordinary client, which needs a quorum.

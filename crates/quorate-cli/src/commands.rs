@@ -1,44 +1,39 @@
 //! Runs the commands. A command returns false if it finds corruption, an alarm or a difference, or
 //! if something that it looks for is missing. The CLI then exits with the code 1.
 
-use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::ops::{ControlFlow, RangeInclusive};
+use std::path::Path;
 
 use anyhow::{Result, ensure};
-use clap::ArgMatches;
+use clap::CommandFactory;
 use quorate::admin::Overview;
 use quorate::inspect::{
     InspectOptions, Inspector, LockEntry, StateQuery, StateRow, StoredState, StoredStatus,
 };
-use quorate::{Bytes, Index, KeyRange, Revision};
+use quorate::{Index, Revision};
 
+use crate::arguments::{
+    Arguments, Command, Diff, DirectoryOptions, Files, Put, QueuesCommand, ReadRevision,
+    SchedulesCommand, StateSource, Unlock,
+};
 use crate::cluster::Cluster;
 use crate::output::{Output, SearchedKeys};
-use crate::{
-    arguments, backup, changes, credentials, dashboard, members, queues, rows, unlock, values,
-};
+use crate::values::Decoder;
+use crate::{backup, changes, credentials, dashboard, members, queues, rows, unlock};
 
-/// The names of the command-line arguments that select a data directory or a backup to read.
-#[derive(Clone, Copy)]
-pub(crate) struct InputNames {
-    path: &'static str,
-    wal_dir: &'static str,
-    aside: &'static str,
-}
-
-pub(crate) const INPUT: InputNames =
-    InputNames { path: "path", wal_dir: "wal-dir", aside: "aside" };
-const OTHER_INPUT: InputNames =
-    InputNames { path: "other", wal_dir: "other-wal-dir", aside: "other-aside" };
-
-pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let mut hint = values::has_unread_escapes(arguments)
+pub(crate) fn run(
+    arguments: &Arguments,
+    has_unread_escapes: bool,
+    out: &mut Output,
+) -> Result<bool> {
+    let mut hint = has_unread_escapes
         .then_some("the arguments count as typed: if a table has printed them, add --escaped");
-    if let Some(hint) = hint.take_if(|_| !reports_misses(name, arguments)) {
+    if let Some(hint) = hint.take_if(|_| !reports_misses(arguments)) {
         out.note(hint);
     }
-    let is_clean = dispatch(name, arguments, out)?;
-    if let Some(items) = listed_items(name, arguments).filter(|_| !out.has_rows && !out.is_json) {
+    let is_clean = dispatch(arguments, out)?;
+    let items = listed_items(&arguments.command);
+    if let Some(items) = items.filter(|_| !out.has_rows && !out.is_json) {
         let limit = match out.searched {
             SearchedKeys::All => "",
             SearchedKeys::Readable => " among the keys that this client may read",
@@ -46,7 +41,7 @@ pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Resul
         };
         out.note(format_args!("there are no {items}{limit}"));
     }
-    let has_missed = !is_clean || (listed_items(name, arguments).is_some() && !out.has_rows);
+    let has_missed = !is_clean || (items.is_some() && !out.has_rows);
     if let Some(hint) = hint.filter(|_| has_missed) {
         out.note(hint);
     }
@@ -57,74 +52,115 @@ pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Resul
 ///
 /// The other commands accept any name, or fail. They print the hint about `--escaped` before they
 /// ask for a confirmation, wait or change anything.
-fn reports_misses(name: &str, arguments: &ArgMatches) -> bool {
-    !arguments.contains_id("node")
+fn reports_misses(arguments: &Arguments) -> bool {
+    use QueuesCommand::{Cancel, List, Retry};
+    arguments.cluster.node.is_none()
         && matches!(
-            (name, arguments.subcommand_name()),
-            ("keys" | "get" | "history" | "usage" | "delete" | "unlock" | "schedules", _)
-                | ("queues", Some("list" | "retry" | "cancel"))
+            arguments.command,
+            Command::Keys { .. }
+                | Command::Get { .. }
+                | Command::History { .. }
+                | Command::Usage { .. }
+                | Command::Delete { .. }
+                | Command::Unlock(_)
+                | Command::Schedules { .. }
+                | Command::Queues { command: Some(List { .. } | Retry(_) | Cancel(_)) }
         )
 }
 
 /// Returns what a command lists, for the message about an empty list.
-fn listed_items(name: &str, arguments: &ArgMatches) -> Option<&'static str> {
-    match (name, arguments.subcommand_name()) {
-        ("keys" | "usage", _) => Some("such keys"),
-        ("locks", _) => Some("held locks, semaphores or elections"),
-        ("queues", None | Some("counts")) => Some("queues"),
-        ("queues", Some("workers")) => Some("workers"),
-        ("queues", Some(_)) => Some("such jobs"),
-        ("schedules", None | Some("list")) => Some("schedules"),
-        ("groups", _) => Some("groups with members"),
-        ("shards", _) => Some("shards"),
+fn listed_items(command: &Command) -> Option<&'static str> {
+    match command {
+        Command::Keys { .. } | Command::Usage { .. } => Some("such keys"),
+        Command::Locks(_) => Some("held locks, semaphores or elections"),
+        Command::Queues { command: None | Some(QueuesCommand::Counts) } => Some("queues"),
+        Command::Queues { command: Some(QueuesCommand::Workers) } => Some("workers"),
+        Command::Queues { .. } => Some("such jobs"),
+        Command::Schedules { command: None | Some(SchedulesCommand::List) } => Some("schedules"),
+        Command::Groups => Some("groups with members"),
+        Command::Shards => Some("shards"),
         _ => None,
     }
 }
 
-fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let cluster = || Cluster::new(arguments);
-    match name {
-        "status" if !arguments.contains_id("path") => return members::status(&cluster()?, out),
-        "status" => return status(&open(arguments, INPUT, out)?, out),
-        "keys" | "get" | "history" | "locks" | "usage" => return query(name, arguments, out),
-        "verify" => return verify(&open(arguments, INPUT, out)?, out),
-        "log" => return log(&open(arguments, INPUT, out)?, arguments, out),
-        "diff" => {
-            let left = load(arguments, INPUT, out)?;
-            let right = load(arguments, OTHER_INPUT, out)?;
-            let differences = left.diff(&right, range(arguments)?, revision(arguments))?;
-            let has_differences =
-                out.rows(differences.map(|difference| rows::difference(&difference)));
-            return Ok(!has_differences);
+fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
+    let mut decoder = Decoder::new(arguments.escaped);
+    if let Command::Put(Put { empty, .. })
+    | Command::Delete { empty, .. }
+    | Command::Unlock(Unlock { empty, .. }) = arguments.command
+    {
+        decoder = decoder.with(empty);
+    }
+    let cluster = || Cluster::new(&arguments.cluster, decoder);
+    match &arguments.command {
+        Command::Status(source) => {
+            return match &source.path {
+                Some(path) => status(&open(path, &source.directory, false, out)?, out),
+                None => members::status(&cluster()?, out),
+            };
         }
-        "backup" => backup::run(arguments, out)?,
-        "credentials" => credentials::run(arguments, out)?,
-        "put" => changes::put(&cluster()?, arguments, out)?,
-        "delete" => return changes::delete(&cluster()?, arguments, out),
-        "watch" => changes::watch(&cluster()?, arguments, out)?,
-        "unlock" => return unlock::run(&cluster()?, arguments, out),
-        "revoke" => return changes::revoke(&cluster()?, arguments, out),
-        "queues" => return queues::run(&cluster()?, arguments, out),
-        "members" => members::members(&cluster()?, arguments, out)?,
-        "bootstrap" => members::bootstrap(&cluster()?, arguments, out)?,
-        "schedules" => return changes::schedules(&cluster()?, arguments, out),
-        "clients" => return members::clients(&cluster()?, out),
-        "dashboard" => return dashboard::run(&cluster()?, arguments, out),
-        "groups" => {
+        Command::Keys { state, range, at } => {
+            let keys = StateQuery::Keys(decoder.range(range)?, revision(at));
+            return query(&keys, state, cluster, false, out);
+        }
+        Command::Get { state, key, at, raw } => {
+            let get = StateQuery::Get(decoder.bytes("KEY", key)?.into(), revision(at));
+            // Check this conflict by hand, because clap would miss a `--json` that comes before the
+            // subcommand.
+            ensure!(!(*raw && arguments.json), "--raw cannot be used with --json");
+            return query(&get, state, cluster, *raw, out);
+        }
+        Command::History { state, key } => {
+            let history = StateQuery::History(decoder.bytes("KEY", key)?.into());
+            return query(&history, state, cluster, false, out);
+        }
+        Command::Locks(state) => return query(&StateQuery::Locks, state, cluster, false, out),
+        Command::Usage { state, range, depth } => {
+            let usage = StateQuery::Usage(decoder.range(range)?, *depth);
+            return query(&usage, state, cluster, false, out);
+        }
+        Command::Verify(Files { path, directory }) => {
+            return verify(&open(path, directory, false, out)?, out);
+        }
+        Command::Log { files: Files { path, directory }, from, to } => {
+            let indexes = Index::new(from.unwrap_or(0))..=Index::new(to.unwrap_or(u64::MAX));
+            return log(&open(path, directory, false, out)?, indexes, out);
+        }
+        Command::Diff(arguments) => return diff(arguments, decoder, out),
+        Command::Backup { state, output } => backup::run(state, output, cluster, out)?,
+        Command::Credentials(arguments) => credentials::run(arguments, out)?,
+        Command::Put(arguments) => changes::put(&cluster()?, arguments, decoder, out)?,
+        Command::Delete { keys, .. } => return changes::delete(&cluster()?, keys, decoder, out),
+        Command::Watch { revision, keys } => {
+            changes::watch(&cluster()?, keys, revision.map(Revision::new), decoder, out)?;
+        }
+        Command::Unlock(arguments) => return unlock::run(&cluster()?, arguments, decoder, out),
+        Command::Revoke { lease } => return changes::revoke(&cluster()?, *lease, out),
+        Command::Queues { command } => {
+            return queues::run(&cluster()?, command.as_ref(), decoder, out);
+        }
+        Command::Members { command } => {
+            members::members(&cluster()?, command.as_ref(), decoder, out)?;
+        }
+        Command::Bootstrap(arguments) => members::bootstrap(&cluster()?, arguments, out)?,
+        Command::Schedules { command } => {
+            return changes::schedules(&cluster()?, command.as_ref(), decoder, out);
+        }
+        Command::Clients => return members::clients(&cluster()?, out),
+        Command::Dashboard => return dashboard::run(&cluster()?, out),
+        Command::Groups => {
             let groups = overview(&cluster()?, out)?.groups;
             out.rows(groups.iter().flat_map(rows::group_members));
         }
-        "shards" => {
+        Command::Shards => {
             let sets = overview(&cluster()?, out)?.shards;
             out.rows(sets.iter().flat_map(rows::shards));
         }
-        "completions" => {
-            let shell: clap_complete::Shell = *arguments.get_one("shell").expect("it is required");
+        Command::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut arguments::command(), "quorate", &mut script);
+            clap_complete::generate(*shell, &mut Arguments::command(), "quorate", &mut script);
             out.write(&script);
         }
-        _ => unreachable!("clap accepts no other command"),
     }
     Ok(true)
 }
@@ -139,23 +175,14 @@ pub(crate) fn overview(cluster: &Cluster, out: &mut Output) -> Result<Overview> 
 }
 
 /// Runs a query on a directory, a backup or a cluster.
-fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let key = || values::required(arguments, "key").map(Bytes::from);
-    let (query, if_missing) = match name {
-        "keys" => (StateQuery::Keys(range(arguments)?, revision(arguments)), None),
-        "get" => (StateQuery::Get(key()?, revision(arguments)), Some("the key does not exist")),
-        "history" => (StateQuery::History(key()?), Some("the key has no stored version")),
-        "locks" => (StateQuery::Locks, None),
-        _ => {
-            let depth = *arguments.get_one("depth").expect("it has a default");
-            (StateQuery::Usage(range(arguments)?, depth), None)
-        }
-    };
-    // Check this conflict by hand, because clap would miss a `--json` that comes before the
-    // subcommand.
-    let is_raw = name == "get" && arguments.get_flag("raw");
-    ensure!(!(is_raw && arguments.get_flag("json")), "--raw cannot be used with --json");
-
+fn query(
+    query: &StateQuery,
+    StateSource { source, options }: &StateSource,
+    cluster: impl FnOnce() -> Result<Cluster>,
+    is_raw: bool,
+    out: &mut Output,
+) -> Result<bool> {
+    let is_get = matches!(query, StateQuery::Get(..));
     let mut exists = false;
     let mut is_intact = true;
     let mut print = |out: &mut Output, row| {
@@ -163,7 +190,7 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
         let mut is_open = true;
         match row {
             StateRow::Version(version) if is_raw => out.write(&version.value),
-            StateRow::Version(version) if name == "get" => out.record(rows::version(&version)),
+            StateRow::Version(version) if is_get => out.record(rows::version(&version)),
             StateRow::Version(version) => is_open = out.row(rows::version(&version)),
             StateRow::Key(key) => is_open = out.row(rows::key(&key)),
             StateRow::Lock(entry) => is_open = print_lock(out, &entry),
@@ -175,12 +202,19 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
         }
         if is_open { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    if arguments.contains_id("path") {
-        load(arguments, INPUT, out)?.query(&query, |row| print(out, row))?;
-    } else {
-        Cluster::new(arguments)?.query(&query, out, print)?;
+    match &source.path {
+        Some(path) => {
+            let state = load(path, &source.directory, options.salvage, out)?;
+            state.query(query, |row| print(out, row))?;
+        }
+        None => cluster()?.query(query, out, print)?,
     }
 
+    let if_missing = match query {
+        StateQuery::Get(..) => Some("the key does not exist"),
+        StateQuery::History(_) => Some("the key has no stored version"),
+        _ => None,
+    };
     let missing = if_missing.filter(|_| !exists);
     if let Some(text) = missing {
         out.note(text);
@@ -193,24 +227,23 @@ pub(crate) fn print_lock(out: &mut Output, entry: &LockEntry) -> bool {
     if out.is_json { out.row(rows::lock(entry)) } else { out.narrow_row(rows::brief_lock(entry)) }
 }
 
-fn revision(arguments: &ArgMatches) -> Option<Revision> {
-    arguments.get_one("revision").copied().map(Revision::new)
+fn revision(at: &ReadRevision) -> Option<Revision> {
+    at.revision.map(Revision::new)
 }
 
 fn open(
-    arguments: &ArgMatches,
-    InputNames { path, wal_dir, aside }: InputNames,
+    path: &Path,
+    directory: &DirectoryOptions,
+    salvages: bool,
     out: &Output,
 ) -> Result<Inspector> {
-    let is_set = |flag| matches!(arguments.try_get_one::<bool>(flag), Ok(Some(true)));
-    let mut options = InspectOptions::new().progress(out.progress()).salvage(is_set("salvage"));
-    if let Some(dir) = arguments.get_one::<PathBuf>(wal_dir) {
+    let mut options = InspectOptions::new().progress(out.progress()).salvage(salvages);
+    if let Some(dir) = &directory.wal_dir {
         options = options.wal_dir(dir);
     }
-    if let Some(cluster) = arguments.get_one(aside) {
-        options = options.aside(*cluster);
+    if let Some(cluster) = directory.aside {
+        options = options.aside(cluster);
     }
-    let path = path_of(arguments, path);
     ensure!(
         path.try_exists().unwrap_or(true),
         "{} does not exist: name a directory or a backup, or leave it out to use the cluster \
@@ -224,19 +257,16 @@ fn open(
     Ok(options.open(path)?)
 }
 
-pub(crate) fn path_of<'a>(arguments: &'a ArgMatches, name: &str) -> &'a Path {
-    arguments.get_one::<PathBuf>(name).expect("it is required")
-}
-
 /// Loads the state, and warns of each reason why it may differ from the state of the cluster.
 pub(crate) fn load(
-    arguments: &ArgMatches,
-    names: InputNames,
+    path: &Path,
+    directory: &DirectoryOptions,
+    salvages: bool,
     out: &mut Output,
 ) -> Result<StoredState> {
-    let state = open(arguments, names, out)?.state()?;
+    let state = open(path, directory, salvages, out)?.state()?;
     let status = state.status();
-    let path = path_of(arguments, names.path).display();
+    let path = path.display();
     for corruption in &status.corruption {
         out.note(format_args!("warning: {corruption}"));
     }
@@ -273,15 +303,14 @@ pub(crate) fn early_end(status: &StoredStatus) -> Option<String> {
     }
 }
 
-pub(crate) fn range(arguments: &ArgMatches) -> Result<KeyRange> {
-    let key = |name| values::bytes(arguments, name);
-    Ok(match (key("prefix")?, key("start")?, key("end")?) {
-        (Some(prefix), ..) => KeyRange::prefix(prefix),
-        (None, Some(start), Some(end)) => (start..end).into(),
-        (None, Some(start), None) => (start..).into(),
-        (None, None, Some(end)) => (..end).into(),
-        (None, None, None) => KeyRange::all(),
-    })
+fn diff(arguments: &Diff, decoder: Decoder, out: &mut Output) -> Result<bool> {
+    let Diff { files, options, other, other_wal_dir, other_aside, range, at } = arguments;
+    let other_directory = DirectoryOptions { wal_dir: other_wal_dir.clone(), aside: *other_aside };
+    let left = load(&files.path, &files.directory, options.salvage, out)?;
+    let right = load(other, &other_directory, options.salvage, out)?;
+    let differences = left.diff(&right, decoder.range(range)?, revision(at))?;
+    let has_differences = out.rows(differences.map(|difference| rows::difference(&difference)));
+    Ok(!has_differences)
 }
 
 fn status(inspector: &Inspector, out: &mut Output) -> Result<bool> {
@@ -306,9 +335,8 @@ fn verify(inspector: &Inspector, out: &mut Output) -> Result<bool> {
     Ok(places == 0)
 }
 
-fn log(inspector: &Inspector, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let index = |name, default| Index::new(arguments.get_one(name).copied().unwrap_or(default));
-    let corruption = inspector.log(index("from", 0)..=index("to", u64::MAX), |entry| {
+fn log(inspector: &Inspector, indexes: RangeInclusive<Index>, out: &mut Output) -> Result<bool> {
+    let corruption = inspector.log(indexes, |entry| {
         if out.row(rows::entry(&entry)) {
             ControlFlow::Continue(())
         } else {

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::ArgMatches;
 use jiff::Timestamp;
 use pem::Pem;
 use quorate_tcp::internals::{
@@ -21,22 +20,22 @@ use quorate_tcp::internals::{
 };
 use tempfile::NamedTempFile;
 
+use crate::arguments::Credentials;
 use crate::output::{Field, Output};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let dir: &PathBuf = arguments.get_one("dir").expect("it has a default");
-    let lifetime = DAY * *arguments.get_one::<u32>("days").expect("it has a default");
-    let named = arguments.get_many::<String>("names").into_iter().flatten();
-    let named: BTreeSet<&str> = named.map(String::as_str).collect();
-    let renews = arguments.get_flag("renew");
+pub(crate) fn run(arguments: &Credentials, out: &mut Output) -> Result<()> {
+    let dir = &arguments.dir;
+    let lifetime = DAY * arguments.days;
+    let named: BTreeSet<&str> = arguments.names.iter().map(String::as_str).collect();
+    let renews = arguments.renew;
 
     let bundles =
         read_bundles(dir, out).with_context(|| format!("cannot read {}", dir.display()))?;
     let folder = Folder { dir, bundles };
-    if let Some(step) = arguments.get_one("rotate") {
-        return rotation::run(*step, &folder, lifetime, out);
+    if let Some(step) = arguments.rotate {
+        return rotation::run(step, &folder, lifetime, out);
     }
     // If files exist, new authorities would sign files that the running members reject.
     if !folder.keys().exists() && folder.bundles.is_empty() && !renews {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use clap::ArgMatches;
 use quorate::ErrorKind;
 
 use crate::cluster::{Cluster, ClusterNode, FailedEndpoint};
@@ -11,14 +10,11 @@ use crate::output::Output;
 use crate::rows;
 
 /// Lists the URL of each node's dashboard. Returns whether every node has sent one.
-pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+pub(crate) fn run(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     // This fails if no node answers. Any node will do, even one without a cluster.
     let chosen = cluster.retry(out, |_| cluster.choose_among(cluster.ask_all()?))?;
-    let answers = if arguments.contains_id("node") {
-        vec![Ok(chosen)]
-    } else {
-        Vec::from_iter(cluster.ask_all()?)
-    };
+    let answers =
+        if cluster.node.is_some() { vec![Ok(chosen)] } else { Vec::from_iter(cluster.ask_all()?) };
 
     // If two endpoints lead to one node, the map has it once.
     let mut urls = BTreeMap::new();

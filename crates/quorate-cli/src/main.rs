@@ -22,8 +22,10 @@ mod values;
 
 use std::process::ExitCode;
 
+use clap::{CommandFactory, FromArgMatches};
 use quorate::{ErrorKind, WriteOutcome};
 
+use self::arguments::Arguments;
 use self::output::Output;
 
 /// The exit code for corruption, an alarm, a difference or something missing.
@@ -34,7 +36,7 @@ const UNAVAILABLE: u8 = 4;
 const UNKNOWN_OUTCOME: u8 = 5;
 
 fn main() -> ExitCode {
-    let matches = match arguments::command().try_get_matches() {
+    let matches = match Arguments::command().try_get_matches() {
         Ok(matches) => matches,
         Err(help) if !help.use_stderr() => help.exit(),
         Err(error) => {
@@ -46,9 +48,9 @@ fn main() -> ExitCode {
             return ExitCode::from(FAILURE);
         }
     };
-    let (name, arguments) = matches.subcommand().expect("clap requires a command");
-    let mut out = Output::new(arguments.get_flag("json"), arguments.get_flag("yes"));
-    let result = commands::run(name, arguments, &mut out);
+    let arguments = Arguments::from_arg_matches(&matches).expect("clap has checked the arguments");
+    let mut out = Output::new(arguments.json, arguments.yes);
+    let result = commands::run(&arguments, values::has_unread_escapes(&matches), &mut out);
     let finished = out.finish();
     // An error of the command takes precedence over an error of the output.
     let result = result.and_then(|is_clean| {

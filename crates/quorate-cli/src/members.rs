@@ -5,16 +5,17 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::ArgMatches;
 use quorate::admin::{MemberSummary, NodeSummary};
 use quorate::alarm::Alarm;
 use quorate::inspect::InspectOptions;
 use quorate::members::MemberRole;
 use quorate::{Error, ErrorKind, Revision, WriteOutcome};
 
+use crate::arguments::{Bootstrap, MembersCommand};
 use crate::cluster::{Cluster, ClusterNode, FailedEndpoint};
 use crate::output::{Field, Output};
-use crate::{rows, values};
+use crate::rows;
+use crate::values::Decoder;
 
 /// Prints the cluster status as seen by the chosen node, and lists all nodes. Returns whether
 /// every node answered and there is no alarm.
@@ -104,7 +105,7 @@ pub(crate) fn clients(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     Ok(have_answered)
 }
 
-pub(crate) fn bootstrap(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+pub(crate) fn bootstrap(cluster: &Cluster, arguments: &Bootstrap, out: &mut Output) -> Result<()> {
     let open = |path: &PathBuf| {
         let metadata =
             path.metadata().with_context(|| format!("cannot open {}", path.display()))?;
@@ -113,11 +114,11 @@ pub(crate) fn bootstrap(cluster: &Cluster, arguments: &ArgMatches, out: &mut Out
         InspectOptions::new().open(path)?;
         File::open(path).with_context(|| format!("cannot open {}", path.display()))
     };
-    let path = arguments.get_one::<PathBuf>("from");
+    let path = arguments.from.as_ref();
     let backup = path.map(open).transpose()?;
     let node = cluster.wait_for_only_node(out)?;
     let name = &node.summary.name;
-    let above_revision = arguments.get_one("above-revision").copied().map(Revision::new);
+    let above_revision = arguments.above_revision.map(Revision::new);
     let admin = node.admin.above_revision(above_revision.unwrap_or_default());
     let result = match backup {
         Some(file) => {
@@ -150,27 +151,33 @@ pub(crate) fn bootstrap(cluster: &Cluster, arguments: &ArgMatches, out: &mut Out
     Ok(())
 }
 
-pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+pub(crate) fn members(
+    cluster: &Cluster,
+    command: Option<&MembersCommand>,
+    decoder: Decoder,
+    out: &mut Output,
+) -> Result<()> {
     let summary = &cluster.on_node(out, |_, node| Ok(node.summary))?;
-    match arguments.subcommand() {
-        None | Some(("list", _)) => {
+    match command.unwrap_or(&MembersCommand::List) {
+        MembersCommand::List => {
             out.rows(summary.members.iter().map(rows::running_member));
         }
-        Some(("remove", arguments)) => {
-            let MemberSummary { id, name, role, .. } = find(summary, arguments)?;
+        MembersCommand::Remove { member } => {
+            let MemberSummary { id, name, role, .. } =
+                find(summary, &decoder.text("MEMBER", member)?)?;
             out.confirm(format_args!("remove the {role} {name} ({id}), whose node then halts"))?;
             cluster.on_node(out, |_, node| Ok(node.admin.remove_member(*id)?))?;
         }
-        Some(("set-voters", arguments)) => {
-            let count = usize::from(*arguments.get_one::<u8>("count").expect("it is required"));
+        MembersCommand::SetVoters { count } => {
+            let count = usize::from(*count);
             let before = summary.target_voters;
             if count < before {
                 out.confirm(format_args!("reduce the number of voters from {before} to {count}"))?;
             }
             cluster.on_node(out, |_, node| Ok(node.admin.set_voters(count)?))?;
         }
-        Some(("transfer", arguments)) => {
-            let to = find(summary, arguments)?;
+        MembersCommand::Transfer { member } => {
+            let to = find(summary, &decoder.text("MEMBER", member)?)?;
             ensure!(to.role == MemberRole::Voter, "{} is a {}, not a voter", to.name, to.role);
             let leads = |summary: &NodeSummary| {
                 summary.members.iter().any(|own| own.is_raft_leader && own.id == summary.id)
@@ -183,15 +190,13 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
                 Ok(leader.admin.transfer_leader(to.id)?)
             })?;
         }
-        Some(_) => unreachable!("clap accepts no other command"),
     }
     Ok(())
 }
 
-fn find<'a>(summary: &'a NodeSummary, arguments: &ArgMatches) -> Result<&'a MemberSummary> {
-    let wanted = &values::texts(arguments, "member")?[0];
+fn find<'a>(summary: &'a NodeSummary, wanted: &str) -> Result<&'a MemberSummary> {
     let members = summary.members.iter();
-    let found = members.filter(|member| member.name == *wanted || member.id.to_string() == *wanted);
+    let found = members.filter(|member| member.name == wanted || member.id.to_string() == wanted);
     match Vec::from_iter(found)[..] {
         [member] => Ok(member),
         [] => bail!("no member has the name or the id {wanted:?}: see `quorate members`"),

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::ArgMatches;
 use quorate::queue::{JobInfo, JobState, Queue};
 
+use crate::arguments::{JobSelection, QueueName, QueueToChange, QueuesCommand};
 use crate::cluster::Cluster;
 use crate::commands::overview;
 use crate::output::Field::{Flag, Number};
 use crate::output::Output;
+use crate::rows;
 use crate::text::escape;
-use crate::{rows, values};
+use crate::values::Decoder;
 
 const PAGE_JOBS: usize = 1_000;
 
@@ -19,47 +20,63 @@ const PAGE_JOBS: usize = 1_000;
 pub(crate) const STATES: [JobState; 5] =
     [JobState::Dead, JobState::Claimed, JobState::Ready, JobState::Delayed, JobState::Blocked];
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JobChange {
+    Retry,
+    Cancel,
+}
+
 /// Runs the command. Returns false if a job could not be retried or cancelled.
-pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let (command, arguments) = arguments.subcommand().unwrap_or(("counts", arguments));
+pub(crate) fn run(
+    cluster: &Cluster,
+    command: Option<&QueuesCommand>,
+    decoder: Decoder,
+    out: &mut Output,
+) -> Result<bool> {
     let timeout = cluster.timeout;
-    match command {
-        "counts" => {
+    let open_to_change = |queue: &QueueToChange, out: &mut Output| {
+        open(cluster, &queue.name, decoder.with(queue.empty), out)
+    };
+    match command.unwrap_or(&QueuesCommand::Counts) {
+        QueuesCommand::Counts => {
             let queues = overview(cluster, out)?.queues;
             out.rows(queues.iter().map(rows::queue));
         }
-        "workers" => {
+        QueuesCommand::Workers => {
             let queues = overview(cluster, out)?.queues;
             out.rows(queues.iter().flat_map(rows::workers));
         }
-        "list" => {
-            let queue = open(cluster, arguments, out)?;
-            for state in chosen_state(arguments).map_or(STATES.to_vec(), |state| vec![state]) {
+        QueuesCommand::List { queue, state } => {
+            let queue = open(cluster, queue, decoder, out)?;
+            for state in state.map_or(STATES.to_vec(), |state| vec![state]) {
                 for_each_job(&queue, state, timeout, |job| out.row(rows::job(job)))?;
             }
         }
-        "clear" if arguments.get_flag("outcomes") => {
-            clear_outcomes(&open(cluster, arguments, out)?, timeout, out)?;
+        QueuesCommand::Clear { queue, outcomes: true } => {
+            clear_outcomes(&open_to_change(queue, out)?, timeout, out)?;
         }
-        "clear" => clear(&open(cluster, arguments, out)?, timeout, out)?,
-        "pause" | "resume" => {
-            set_paused(&open(cluster, arguments, out)?, command == "pause", timeout, out)?;
+        QueuesCommand::Clear { queue, .. } => clear(&open_to_change(queue, out)?, timeout, out)?,
+        QueuesCommand::Pause(queue) => {
+            set_paused(&open_to_change(queue, out)?, true, timeout, out)?;
         }
-        _ => return change_jobs(&open(cluster, arguments, out)?, command, arguments, timeout, out),
+        QueuesCommand::Resume(queue) => {
+            set_paused(&open_to_change(queue, out)?, false, timeout, out)?;
+        }
+        QueuesCommand::Retry(jobs) => {
+            return change_jobs(cluster, JobChange::Retry, jobs, decoder, out);
+        }
+        QueuesCommand::Cancel(jobs) => {
+            return change_jobs(cluster, JobChange::Cancel, jobs, decoder, out);
+        }
     }
     Ok(true)
 }
 
-fn open(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<Queue> {
-    let scope = values::bytes(arguments, "scope")?;
-    let name = values::required(arguments, "queue")?;
+fn open(cluster: &Cluster, name: &QueueName, decoder: Decoder, out: &mut Output) -> Result<Queue> {
+    let scope = decoder.optional("--scope", name.scope.as_deref())?;
+    let name = decoder.bytes("QUEUE", &name.queue)?;
     let store = cluster.store(out)?;
     Ok(scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).queue(name))
-}
-
-fn chosen_state(arguments: &ArgMatches) -> Option<JobState> {
-    let name = arguments.get_one::<String>("state")?;
-    STATES.into_iter().find(|state| name == state.name())
 }
 
 fn clear(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
@@ -92,19 +109,23 @@ fn set_paused(queue: &Queue, is_paused: bool, timeout: Duration, out: &mut Outpu
 
 /// Retries or cancels jobs. Returns whether it has changed all of them.
 fn change_jobs(
-    queue: &Queue,
-    command: &str,
-    arguments: &ArgMatches,
-    timeout: Duration,
+    cluster: &Cluster,
+    change: JobChange,
+    jobs: &JobSelection,
+    decoder: Decoder,
     out: &mut Output,
 ) -> Result<bool> {
-    let mut ids = values::texts(arguments, "ids")?;
-    let mut wanted = chosen_state(arguments);
-    if arguments.get_flag("all") {
+    let timeout = cluster.timeout;
+    let is_retry = change == JobChange::Retry;
+    let decoder = decoder.with(jobs.queue.empty);
+    let queue = &open(cluster, &jobs.queue.name, decoder, out)?;
+    let mut ids = jobs.ids.iter().map(|id| decoder.text("IDS", id)).collect::<Result<Vec<_>>>()?;
+    let mut wanted = jobs.state;
+    if jobs.all {
         let state = wanted.unwrap_or(JobState::Dead);
         wanted = Some(state);
         for_each_job(queue, state, timeout, |job| {
-            if command == "retry" && job.is_superseded {
+            if is_retry && job.is_superseded {
                 out.note(format_args!("{} {}", escape(job.id.as_bytes()), retry_obstacle(job)));
             } else {
                 ids.push(job.id.clone());
@@ -115,7 +136,7 @@ fn change_jobs(
     if ids.is_empty() {
         return Ok(false);
     }
-    if command == "cancel" {
+    if change == JobChange::Cancel {
         let count = ids.len();
         let state = wanted.map_or("waiting, running or dead", JobState::name);
         let name = escape(queue.name());
@@ -137,7 +158,6 @@ fn change_jobs(
             out.note(format_args!("{shown} is {state}, and not {}", wanted.name()));
             return Ok(());
         }
-        let is_retry = command == "retry";
         let change = if is_retry { queue.retry(id) } else { queue.cancel(id) };
         let has_changed = change.timeout(timeout).wait()?;
         if has_changed {

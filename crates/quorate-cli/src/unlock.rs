@@ -7,23 +7,29 @@
 use std::ops::ControlFlow;
 
 use anyhow::{Result, bail};
-use clap::ArgMatches;
 use quorate::inspect::{ContenderKind, LockEntry, StateQuery, StateRow};
 use quorate::lock::Contender;
 use quorate::{Compare, Op, Revision, Store, WriteOutcome};
 
+use crate::arguments::Unlock;
 use crate::cluster::Cluster;
 use crate::output::Output;
+use crate::rows;
 use crate::text::escape;
-use crate::{rows, values};
+use crate::values::Decoder;
 
 /// How many holders the command lists if it cannot choose one.
 const NAMED_HOLDERS: usize = 10;
 
 /// Runs the command. Returns false if there is no such holder, or if the holder has already left.
-pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let name = &values::required(arguments, "name")?;
-    let token = arguments.get_one("token").copied().map(Revision::new);
+pub(crate) fn run(
+    cluster: &Cluster,
+    arguments: &Unlock,
+    decoder: Decoder,
+    out: &mut Output,
+) -> Result<bool> {
+    let name = &decoder.bytes("NAME", &arguments.name)?;
+    let token = arguments.token.map(Revision::new);
     let store = cluster.store(out)?;
     let entries = list_entries(cluster, name, out)?;
     let Some(holder) = choose_holder(&entries, &shown(name), token, out)? else {

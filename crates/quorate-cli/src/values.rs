@@ -3,43 +3,88 @@
 //! An argument means the bytes that were typed, unless `--escaped` is set. An unset variable of a
 //! script becomes an empty argument, so a command that has `--allow-empty` refuses that by default.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ArgMatches;
+use quorate::KeyRange;
 
+use crate::arguments::{AllowEmpty, KeySelection, RangeOptions};
 use crate::text::{escape, unescape};
 
-/// Returns the bytes of an optional argument.
-pub(crate) fn bytes(arguments: &ArgMatches, name: &str) -> Result<Option<Vec<u8>>> {
-    arguments.get_one(name).map(|typed| decode(arguments, name, typed)).transpose()
+/// Converts arguments to bytes. A `label` is the name that an argument has in an error.
+#[derive(Clone, Copy)]
+pub(crate) struct Decoder {
+    is_escaped: bool,
+    allows_empty: bool,
 }
 
-/// Returns the bytes of an argument that clap requires.
-pub(crate) fn required(arguments: &ArgMatches, name: &str) -> Result<Vec<u8>> {
-    decode(arguments, name, arguments.get_one(name).expect("it is required"))
-}
+impl Decoder {
+    pub(crate) fn new(is_escaped: bool) -> Self {
+        Self { is_escaped, allows_empty: true }
+    }
 
-/// Returns all values of an argument that must be UTF-8.
-pub(crate) fn texts(arguments: &ArgMatches, name: &str) -> Result<Vec<String>> {
-    let text = |typed| {
-        let text = String::from_utf8(decode(arguments, name, typed)?);
-        text.map_err(|error| anyhow!("{} is not UTF-8: {}", label(name), escape(error.as_bytes())))
-    };
-    arguments.get_many(name).into_iter().flatten().map(text).collect()
-}
+    /// Returns the decoder for a command that has `--allow-empty`.
+    pub(crate) fn with(self, flag: AllowEmpty) -> Self {
+        Self { allows_empty: flag.allow_empty, ..self }
+    }
 
-/// Fails for empty input if the command has `--allow-empty`, and that flag is not set.
-pub(crate) fn check_empty(arguments: &ArgMatches, label: &str, input: &[u8]) -> Result<()> {
-    let refuses_empty = matches!(arguments.try_get_one("allow-empty"), Ok(Some(false)));
-    ensure!(
-        !(refuses_empty && input.is_empty()),
-        "{label} is empty, perhaps by mistake: if you mean that, pass --allow-empty"
-    );
-    Ok(())
+    pub(crate) fn bytes(self, label: &'static str, typed: &OsStr) -> Result<Vec<u8>> {
+        let typed = typed.as_encoded_bytes();
+        self.check_empty(label, typed)?;
+        if !self.is_escaped {
+            return Ok(typed.to_vec());
+        }
+        unescape(typed).map_err(anyhow::Error::msg).context(label)
+    }
+
+    pub(crate) fn optional(
+        self,
+        label: &'static str,
+        typed: Option<&OsStr>,
+    ) -> Result<Option<Vec<u8>>> {
+        typed.map(|typed| self.bytes(label, typed)).transpose()
+    }
+
+    /// Decodes an argument that must be UTF-8.
+    pub(crate) fn text(self, label: &'static str, typed: &OsStr) -> Result<String> {
+        let text = String::from_utf8(self.bytes(label, typed)?);
+        text.map_err(|error| anyhow!("{label} is not UTF-8: {}", escape(error.as_bytes())))
+    }
+
+    pub(crate) fn range(self, range: &RangeOptions) -> Result<KeyRange> {
+        let prefix = self.optional("--prefix", range.prefix.as_deref())?;
+        let start = self.optional("--start", range.start.as_deref())?;
+        let end = self.optional("--end", range.end.as_deref())?;
+        Ok(match (prefix, start, end) {
+            (Some(prefix), ..) => KeyRange::prefix(prefix),
+            (None, Some(start), Some(end)) => (start..end).into(),
+            (None, Some(start), None) => (start..).into(),
+            (None, None, Some(end)) => (..end).into(),
+            (None, None, None) => KeyRange::all(),
+        })
+    }
+
+    pub(crate) fn selection(self, keys: &KeySelection) -> Result<KeyRange> {
+        match &keys.key {
+            Some(key) => Ok(KeyRange::key(self.bytes("KEY", key)?)),
+            None => self.range(&keys.range),
+        }
+    }
+
+    /// Fails for empty input if the command has `--allow-empty`, and that flag is not set.
+    pub(crate) fn check_empty(self, label: &str, input: &[u8]) -> Result<()> {
+        ensure!(
+            self.allows_empty || !input.is_empty(),
+            "{label} is empty, perhaps by mistake: if you mean that, pass --allow-empty"
+        );
+        Ok(())
+    }
 }
 
 /// Returns whether a key or a name looks like a cell of a table, although `--escaped` is not set.
+///
+/// This function reads the untyped matches, so that it covers the arguments of every command.
 pub(crate) fn has_unread_escapes(arguments: &ArgMatches) -> bool {
     if let Some((_, arguments)) = arguments.subcommand() {
         return has_unread_escapes(arguments);
@@ -50,21 +95,4 @@ pub(crate) fn has_unread_escapes(arguments: &ArgMatches) -> bool {
     let mut all = names.filter_map(of_id).flatten().map(|typed| typed.as_encoded_bytes());
     !arguments.get_flag("escaped")
         && all.any(|typed| unescape(typed).is_ok_and(|bytes| bytes != typed))
-}
-
-fn decode(arguments: &ArgMatches, name: &str, typed: &OsString) -> Result<Vec<u8>> {
-    let typed = typed.as_encoded_bytes();
-    check_empty(arguments, &label(name), typed)?;
-    if !arguments.get_flag("escaped") {
-        return Ok(typed.to_vec());
-    }
-    unescape(typed).map_err(anyhow::Error::msg).with_context(|| label(name))
-}
-
-/// Returns the name that an argument has in the help.
-fn label(name: &str) -> String {
-    match name {
-        "prefix" | "start" | "end" | "scope" | "node" => format!("--{name}"),
-        _ => name.to_uppercase(),
-    }
 }

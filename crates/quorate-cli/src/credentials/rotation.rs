@@ -16,32 +16,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use clap::builder::PossibleValue;
 use quorate_tcp::internals::MEMBERS_AUTHORITY;
 
 use super::{Authorities, FileChange, Folder, MEMBERS, is_authority, write};
 use crate::output::Output;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RotationStep {
+    /// 1. Creates new authorities, which all files trust too
     Add,
+    /// 2. Renews all files with the new authorities
     Switch,
+    /// 3. Removes the old authorities from all files
     Remove,
-}
-
-impl ValueEnum for RotationStep {
-    fn value_variants<'a>() -> &'a [Self] {
-        &[Self::Add, Self::Switch, Self::Remove]
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        let (name, help) = match self {
-            Self::Add => ("add", "1. Creates new authorities, which all files trust too"),
-            Self::Switch => ("switch", "2. Renews all files with the new authorities"),
-            Self::Remove => ("remove", "3. Removes the old authorities from all files"),
-        };
-        Some(PossibleValue::new(name).help(help))
-    }
 }
 
 pub(super) fn run(

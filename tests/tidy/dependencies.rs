@@ -1,7 +1,8 @@
 //! Checks which modules each module uses, and where restricted items may be used.
 
-use super::paths::{module_of, used_paths};
+use super::paths::module_of;
 use super::source::{SourceTree, line_of, occurrences};
+use super::syntax::{is_pub, source_of};
 use super::{assert_error, assert_no_errors};
 
 /// The modules, lowest layer first, each with the other modules that it may use.
@@ -276,20 +277,27 @@ fn module_group(path: &[String]) -> Option<&'static str> {
     MODULES.iter().map(|(name, _)| *name).filter(contains).max_by_key(|name| name.len())
 }
 
+/// Returns what follows each `pub use` at the top level of `src/lib.rs`.
+fn exports(tree: &SourceTree) -> Vec<&str> {
+    let root = tree.get("src/lib.rs").unwrap();
+    let export = |item: &syn::Item| match item {
+        syn::Item::Use(item) if is_pub(&item.vis) => Some(source_of(&root.text, &item.tree)),
+        _ => None,
+    };
+    root.items().iter().filter_map(export).collect()
+}
+
 /// Returns the module of an item that `src/lib.rs` exports, such as `Error` in `crate::Error`.
-fn exported_module(tree: &SourceTree, path: &[String]) -> Option<&'static str> {
-    let root = tree.get("src/lib.rs")?;
-    let exported = root.code.split(';').filter_map(|item| item.trim().rsplit_once("pub use "));
-    let from = exported
-        .map(|(_, item)| item)
-        .find(|item| path.first().is_some_and(|name| occurrences(item, name).next().is_some()))?;
-    let module: Vec<String> = from.split("::").take(2).map(|part| part.trim().into()).collect();
-    module_group(&module)
+fn exported_module(exports: &[&str], path: &[String]) -> Option<&'static str> {
+    let name = path.first()?;
+    let from = exports.iter().find(|export| occurrences(export, name).next().is_some())?;
+    module_group(&Vec::from_iter(from.split("::").take(2).map(String::from)))
 }
 
 fn check_dependencies(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
-    let shipped = tree.rust().filter(|file| !file.is_all_test());
+    let exports = exports(tree);
+    let shipped = tree.rust().filter(|file| !file.is_all_test);
     for file in shipped.filter(|file| file.path.starts_with("src/")) {
         let home = module_of(&file.path);
         let Some(group) = module_group(&home) else {
@@ -300,14 +308,15 @@ fn check_dependencies(tree: &SourceTree) -> Vec<String> {
         };
         let allowed =
             MODULES.iter().find(|(name, _)| *name == group).map_or(&[][..], |(_, allowed)| allowed);
-        for named in used_paths(&file.path, &file.shipped) {
-            let other = module_group(&named.path).or_else(|| exported_module(tree, &named.path));
+        for named in &file.syntax().paths {
+            let other =
+                module_group(&named.path).or_else(|| exported_module(&exports, &named.path));
             let Some(other) = other.filter(|other| *other != group && !allowed.contains(other))
             else {
                 continue;
             };
             let path = named.path.join("::");
-            let line = line_of(&file.shipped, named.position);
+            let line = line_of(file.shipped(), named.position);
             errors.push(format!(
                 "{}:{line}: {path} is in the module {other}, which {group} must not use",
                 file.path
@@ -328,8 +337,8 @@ fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
                 continue;
             }
             for word in *words {
-                errors.extend(occurrences(&file.shipped, word).map(|at| {
-                    let line = line_of(&file.shipped, at);
+                errors.extend(occurrences(file.shipped(), word).map(|at| {
+                    let line = line_of(file.shipped(), at);
                     format!("{}:{line}: {word} is not allowed in this file: {why}", file.path)
                 }));
             }
@@ -339,8 +348,8 @@ fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
             continue;
         }
         for (word, instead) in FORBIDDEN_IN_CORE {
-            errors.extend(occurrences(&file.shipped, word).map(|at| {
-                let line = line_of(&file.shipped, at);
+            errors.extend(occurrences(file.shipped(), word).map(|at| {
+                let line = line_of(file.shipped(), at);
                 format!("{}:{line}: {word} is not allowed in the core: {instead}", file.path)
             }));
         }
@@ -370,6 +379,7 @@ fn a_forbidden_dependency_is_detected() {
         &bad("src/base/ids.rs", "use crate::{error::Error, storage::Wal};"),
         "storage::Wal",
     );
+    assert_error(&bad("src/mvcc/a.rs", "m!(a, { crate::cluster::g() });"), "cluster::g");
     assert_error(&bad("src/api/kv.rs", "use crate::Node;"), "node, which api must not");
     assert_error(&bad("src/api/kv.rs", "use crate::coordination::Lock;"), "which api must not");
     for module in ["requests", "cluster", "mvcc", "state_machine"] {
@@ -389,12 +399,12 @@ fn a_restricted_item_is_detected() {
     let bad = |path: &str, text: &str| check_restricted_items(&SourceTree::of(&[(path, text)]));
     for (words, homes, _) in RESTRICTED_ITEMS {
         for word in *words {
-            assert_error(&bad("src/base/ids.rs", &format!("fn f() {{ {word} }}")), word);
+            assert_error(&bad("src/base/ids.rs", &format!("m! {{ {word} }}")), word);
             for home in *homes {
                 let home = if home.ends_with('/') { format!("{home}a.rs") } else { (*home).into() };
                 let core = FORBIDDEN_IN_CORE.iter().any(|(banned, _)| word.contains(banned));
                 if !core {
-                    assert_no_errors(&bad(&home, &format!("fn f() {{ {word} }}")));
+                    assert_no_errors(&bad(&home, &format!("m! {{ {word} }}")));
                 }
             }
         }

@@ -1,6 +1,10 @@
 //! Checks that the table of the errors lists each kind once, and agrees with `is_transient`.
 
+use syn::{ImplItem, Item};
+
+use super::markdown::Page;
 use super::source::{SourceTree, occurrences};
+use super::syntax::source_of;
 use super::{assert_error, assert_no_errors};
 
 /// The file that defines `ErrorKind`.
@@ -9,17 +13,10 @@ const SOURCE: &str = "src/error.rs";
 /// The page whose table rows begin with one or more kinds.
 const PAGE: &str = "docs/reference/errors.md";
 
-/// Returns the code between `start` and the next `end`.
-fn between<'a>(code: &'a str, start: &str, end: &str) -> &'a str {
-    let (_, rest) = code.split_once(start).unwrap();
-    rest.split_once(end).unwrap().0
-}
-
 /// Returns each kind that the table lists, with the other cells of its row.
 fn rows(page: &str) -> Vec<(&str, Vec<&str>)> {
     let mut found = Vec::new();
-    for line in page.lines().filter(|line| line.starts_with("| `")) {
-        let cells: Vec<&str> = line.split_terminator('|').skip(1).map(str::trim).collect();
+    for cells in Page::parse(page).rows.iter().filter(|cells| cells[0].starts_with('`')) {
         for kind in cells[0].split('`').skip(1).step_by(2) {
             found.push((kind, cells[1..].to_vec()));
         }
@@ -28,13 +25,26 @@ fn rows(page: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 fn check_errors(tree: &SourceTree) -> Vec<String> {
-    let code = &tree.get(SOURCE).unwrap().code;
-    let variants = between(code, "pub enum ErrorKind {", "\n}").lines().map(str::trim);
-    let kinds: Vec<&str> = variants
-        .filter(|line| line.starts_with(char::is_uppercase))
-        .filter_map(|line| line.split(|c: char| !c.is_alphanumeric()).next())
-        .collect();
-    let transient = between(code, "pub fn is_transient(", "\n    }");
+    let file = tree.get(SOURCE).unwrap();
+    let mut kinds = Vec::new();
+    let mut transient = "";
+    for item in file.items() {
+        match item {
+            Item::Enum(item) if item.ident == "ErrorKind" => {
+                kinds.extend(item.variants.iter().map(|kind| source_of(&file.text, &kind.ident)));
+            }
+            Item::Impl(item) => {
+                for member in item.items {
+                    if let ImplItem::Fn(method) = member
+                        && method.sig.ident == "is_transient"
+                    {
+                        transient = source_of(file.shipped(), &method.block);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
     let rows = rows(&tree.get(PAGE).unwrap().text);
     let mut errors = Vec::new();
     for kind in &kinds {
@@ -64,9 +74,9 @@ fn every_kind_of_error_has_its_row() {
 #[test]
 fn a_missing_or_wrong_row_is_detected() {
     let code = "pub enum ErrorKind {\n    /// Text.\n    Busy,\n    Old(u64),\n}\n\
-                pub fn is_transient() {\n        matches!(kind, Busy)\n    }";
+                impl Error { pub fn is_transient() { matches!(kind, Busy) /* Old */ } }";
     let with = |rows: &str| {
-        let page = format!("| `Busy` | yes | no | Wait. |\n{rows}");
+        let page = format!("|a|b|c|d|\n|-|-|-|-|\n| `Busy` | yes | no | Wait. |\n{rows}");
         check_errors(&SourceTree::of(&[(SOURCE, code), (PAGE, &page)]))
     };
     let old = "| `Old` | no | no | Read. |\n";
@@ -75,5 +85,7 @@ fn a_missing_or_wrong_row_is_detected() {
     assert_error(&with(&old.repeat(2)), "Old has 2 rows");
     assert_error(&with("| `Old`, `Gone` | no | no | Read. |"), "does not define Gone");
     assert_error(&with("| `Old` | no | | Read. |"), "all three questions");
+    assert_error(&with("| `Old` | no | no |"), "all three questions");
+    assert_error(&with("| `Old` | no | no | Read. | More. |"), "all three questions");
     assert_error(&with("| `Old` | yes | no | Read. |"), "contradicts `is_transient`");
 }

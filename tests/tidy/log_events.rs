@@ -3,7 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use proc_macro2::TokenTree;
+
+use super::markdown::Page;
 use super::source::{SourceFile, SourceTree, line_of, occurrences};
+use super::syntax::{is_ident, is_punct, string_of, token_lists};
 use super::{assert_error, assert_no_errors};
 
 /// The page with the table of log events. Each row begins with the level and the message.
@@ -19,37 +23,48 @@ const PLAIN_FIELDS: &str = "ahead applied clients cluster duration format from g
 const PLAIN_PLACEHOLDERS: [&str; 4] =
     ["{bcrypt_cost}", "{DEFAULT_COST}", "{name} is {number}", "{max}"];
 
-/// Returns the expected start of the table row, and the `path:line`, for each log event in a file.
-fn logged_events(file: &SourceFile) -> Vec<(String, String)> {
-    let mut events = Vec::new();
-    for level in LEVELS {
-        let call = format!("tracing::{level}!(");
-        for at in occurrences(&file.shipped, &call) {
-            let place = format!("{}:{}", file.path, line_of(&file.text, at));
-            let end = closing_parenthesis(&file.shipped, at + call.len());
-            let literals: Vec<&str> = file.text[at..end].split('"').collect();
-            // The message is the last literal, so it is before the last quotation mark.
-            let message = literals.len().checked_sub(2).map_or("", |last| literals[last]);
-            events.push((format!("| {level} | {message} |"), place));
-        }
-    }
-    events
+/// A call of a macro of `tracing` that creates an event or a span.
+struct LogCall {
+    name: String,
+    /// The `path:line` of the call.
+    place: String,
+    /// The arguments, and the lists in them, split at the commas.
+    arguments: Vec<Vec<TokenTree>>,
+    /// The first argument that is a string, which for a span is its name.
+    message: String,
 }
 
-/// Returns the position of the closing parenthesis that matches the `(` directly before `from`.
-fn closing_parenthesis(code: &str, from: usize) -> usize {
-    let mut depth = 1;
-    for (at, byte) in code.bytes().enumerate().skip(from) {
-        match byte {
-            b'(' => depth += 1,
-            b')' => depth -= 1,
-            _ => {}
-        }
-        if depth == 0 {
-            return at;
+/// Returns the calls outside of tests, also those in the arguments of other macros.
+fn log_calls(file: &SourceFile) -> Vec<LogCall> {
+    let mut calls = Vec::new();
+    if !file.shipped().contains("tracing::") {
+        return calls;
+    }
+    for tokens in token_lists(file.text.parse().unwrap()).iter().flat_map(|list| list.windows(6)) {
+        if let [library, _, _, TokenTree::Ident(name), bang, TokenTree::Group(arguments)] = tokens
+            && is_ident(library, "tracing")
+            && is_punct(bang, '!')
+            && names_a_macro(&name.to_string())
+            && !file.is_test(name.span().byte_range().start)
+        {
+            let lists = token_lists(arguments.stream());
+            let split = |list: &Vec<TokenTree>| {
+                Vec::from_iter(list.split(|token| is_punct(token, ',')).map(<[_]>::to_vec))
+            };
+            let arguments = Vec::from_iter(lists.iter().flat_map(split));
+            let mut single = arguments.iter().filter(|argument| argument.len() == 1);
+            let message = single.find_map(|argument| string_of(&argument[0])).unwrap_or_default();
+            let place = format!("{}:{}", file.path, name.span().start().line);
+            calls.push(LogCall { name: name.to_string(), place, arguments, message });
         }
     }
-    code.len()
+    calls
+}
+
+/// Returns the start of the table row, and the `path:line`, for each log event in a file.
+fn logged_events(file: &SourceFile) -> Vec<(String, String)> {
+    let events = log_calls(file).into_iter().filter(|call| LEVELS.contains(&&*call.name));
+    events.map(|call| (format!("| {} | {} |", call.name, call.message), call.place)).collect()
 }
 
 fn check_log_events(tree: &SourceTree) -> Vec<String> {
@@ -58,17 +73,14 @@ fn check_log_events(tree: &SourceTree) -> Vec<String> {
     let files =
         tree.rust().filter(|file| shipped.iter().any(|folder| file.path.starts_with(folder)));
     let logged: BTreeMap<String, String> = files.flat_map(logged_events).collect();
-    let rows = || page.lines().filter(|line| LEVELS.iter().any(|level| is_row_of(line, level)));
-    let missing = logged.iter().filter(|(event, _)| !rows().any(|row| row.starts_with(&**event)));
+    let rows = Page::parse(page).rows.into_iter().filter(|cells| LEVELS.contains(&cells[0]));
+    let rows = Vec::from_iter(rows.map(|cells| format!("| {} | {} |", cells[0], cells[1])));
+    let missing = logged.iter().filter(|(event, _)| !rows.contains(event));
     let mut errors: Vec<String> =
         missing.map(|(event, place)| format!("{place}: {PAGE} has no row {event}")).collect();
-    let outdated = rows().filter(|row| !logged.keys().any(|event| row.starts_with(&**event)));
+    let outdated = rows.iter().filter(|row| !logged.contains_key(*row));
     errors.extend(outdated.map(|row| format!("{PAGE}: no code logs this event: {row}")));
     errors
-}
-
-fn is_row_of(line: &str, level: &str) -> bool {
-    line.strip_prefix("| ").is_some_and(|rest| rest.starts_with(&format!("{level} |")))
 }
 
 /// Returns an error for each part of an event or a span that is formatted without `Escaped`.
@@ -76,40 +88,35 @@ fn is_row_of(line: &str, level: &str) -> bool {
 /// A field without `%` or `?` is a number or a string, and subscribers escape strings.
 fn unescaped_parts(file: &SourceFile) -> Vec<String> {
     let mut errors = Vec::new();
-    for at in occurrences(&file.shipped, "tracing::") {
-        let path = &file.shipped[at + "tracing::".len()..];
-        let name = path.split(|c: char| !c.is_ascii_lowercase() && c != '_').next().unwrap_or("");
-        let place = format!("{}:{}", file.path, line_of(&file.text, at));
-        let is_import = file.shipped[..at].ends_with("use ");
-        if is_import && path.split(';').next().is_some_and(names_a_macro) {
-            errors.push(format!("{place}: call a macro of `tracing` by its path"));
+    for at in occurrences(file.shipped(), "use tracing::") {
+        if file.shipped()[at..].split(';').next().is_some_and(names_a_macro) {
+            let line = line_of(&file.text, at);
+            errors.push(format!("{}:{line}: call a macro of `tracing` by its path", file.path));
         }
-        if !names_a_macro(name) || !path[name.len()..].starts_with("!(") {
-            continue;
-        }
-
-        let from = at + "tracing::".len() + name.len() + "!(".len();
-        let end = closing_parenthesis(&file.shipped, from);
-        let code = &file.shipped[from..end];
-        for (position, _) in code.match_indices(['%', '?']) {
-            let before = code[..position].trim_end();
-            let value = code[position + 1..].split(',').next().unwrap_or("").trim();
-            let field = match before.strip_suffix('=') {
-                Some(before) => before.rsplit(',').next().unwrap_or("").trim(),
-                None if before.is_empty() || before.ends_with(',') => value,
-                None => continue,
-            };
-            let is_plain = PLAIN_FIELDS.split_whitespace().any(|plain| plain == field);
-            if !is_plain && !value.starts_with("Escaped(") {
-                errors.push(format!("{place}: write `{field} = %Escaped(..)`, or pass a string"));
+    }
+    for LogCall { place, arguments, message, .. } in log_calls(file) {
+        let mut escaped = 0;
+        for argument in &arguments {
+            let equals = argument.iter().position(|token| is_punct(token, '='));
+            match &argument[equals.map_or(0, |at| at + 1)..] {
+                [sigil, value @ ..] if is_punct(sigil, '%') || is_punct(sigil, '?') => {
+                    let field = equals.map_or(value, |at| &argument[..at]);
+                    let field = String::from_iter(field.iter().map(ToString::to_string));
+                    let is_plain = PLAIN_FIELDS.split_whitespace().any(|plain| plain == field);
+                    if !is_plain && !value.first().is_some_and(|first| is_ident(first, "Escaped")) {
+                        errors.push(format!(
+                            "{place}: write `{field} = %Escaped(..)`, or pass a string"
+                        ));
+                    }
+                }
+                value => {
+                    escaped += usize::from(value.iter().any(|token| is_ident(token, "Escaped")));
+                }
             }
         }
-        // The message is the last literal, so it is before the last quotation mark.
-        let message = file.text[from..end].rsplit('"').nth(1).unwrap_or("").to_owned();
         let message =
             PLAIN_PLACEHOLDERS.iter().fold(message, |text, plain| text.replace(plain, ""));
         let unnamed = message.matches("{}").count();
-        let escaped = code.matches("Escaped(").count() - code.matches("%Escaped(").count();
         if message.matches('{').count() > unnamed || unnamed > escaped {
             errors.push(format!("{place}: the message needs `{{}}` with `Escaped(..)`"));
         }
@@ -139,6 +146,7 @@ fn an_unescaped_text_is_detected() {
         (r#"tracing::info_span!("job", %queue);"#, "write `queue = %Escaped"),
         (r#"tracing::warn!("failed: {error}");"#, "the message needs"),
         (r#"tracing::warn!(a = %Escaped(a), "failed: {}", error);"#, "the message needs"),
+        (r#"m! { a => tracing::warn!(%error, "failed") }"#, "write `error = %Escaped"),
         ("use tracing::{Level, warn};", "by its path"),
     ] {
         assert_error(&check(code), error);
@@ -159,8 +167,11 @@ fn the_page_lists_every_log_event() {
 #[test]
 fn a_missing_or_outdated_row_is_detected() {
     let code = "fn f() {\n    tracing::warn!(%a, b = f(c), \"the disk is slow\");\n}\n";
-    let check = |page| check_log_events(&SourceTree::of(&[("src/a.rs", code), (PAGE, page)]));
-    assert_no_errors(&check("| level | event | fields |\n| warn | the disk is slow | `a` |\n"));
+    let check = |rows: &str| {
+        let page = format!("| level | event | fields |\n|---|---|---|\n{rows}");
+        check_log_events(&SourceTree::of(&[("src/a.rs", code), (PAGE, &page)]))
+    };
+    assert_no_errors(&check("| warn | the disk is slow | `a` |\n"));
     assert_error(
         &check(""),
         "src/a.rs:2: docs/reference/metrics.md has no row | warn | the disk is slow |",

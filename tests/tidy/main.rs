@@ -19,6 +19,7 @@
 mod dependencies;
 mod errors;
 mod log_events;
+mod markdown;
 mod pages;
 mod paths;
 mod quotes;
@@ -26,6 +27,7 @@ mod rustdoc;
 mod simulator_layers;
 mod source;
 mod style;
+mod syntax;
 mod timeouts;
 
 /// Asserts that a check found no errors. Prints all of them otherwise.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::rustdoc::anchor_of;
+use super::markdown::Page;
 use super::source::{SourceTree, line_of};
 use super::{assert_error, assert_no_errors};
 
@@ -110,9 +110,10 @@ fn check_paths(tree: &SourceTree) -> Vec<String> {
 /// Finds links such as `[text](other.md)` whose target does not exist.
 fn check_links(tree: &SourceTree, page: &str, text: &str) -> Vec<String> {
     let folder = page.rsplit_once('/').map_or("", |(folder, _)| folder);
-    let targets = text.match_indices("](").filter_map(|(at, _)| {
-        let target = text[at + 2..].split([')', '#', ' ']).next()?;
-        (!target.is_empty() && !target.contains("://")).then_some((at, target))
+    let links = Page::parse(text).links;
+    let targets = links.iter().filter_map(|link| {
+        let target = link.target.split('#').next()?;
+        (!target.is_empty() && !target.contains("://")).then_some((link.line, target))
     });
     let dead = targets.filter(|(_, target)| {
         let mut path: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
@@ -127,7 +128,7 @@ fn check_links(tree: &SourceTree, page: &str, text: &str) -> Vec<String> {
         }
         !tree.has(&path.join("/"))
     });
-    dead.map(|(at, target)| format!("{page}:{}: dead link {target}", line_of(text, at))).collect()
+    dead.map(|(line, target)| format!("{page}:{line}: dead link {target}")).collect()
 }
 
 fn check_machine_paths(tree: &SourceTree) -> Vec<String> {
@@ -183,9 +184,8 @@ fn check_test_names(tree: &SourceTree) -> Vec<String> {
 
 /// Returns the rules that the page defines, whose ids are in bold.
 fn defined_rules(page: &str) -> BTreeSet<String> {
-    let bold =
-        |at: usize, id: &str| page[..at].ends_with("**") && page[at + id.len()..].starts_with("**");
-    rule_ids(page).into_iter().filter(|(at, id)| bold(*at, id)).map(|(_, id)| id).collect()
+    let bold = Page::parse(page).bold_spans.into_iter().map(|(_, text)| text);
+    bold.filter(|text| rule_ids(text).iter().any(|(_, id)| id == text)).collect()
 }
 
 fn check_rules(tree: &SourceTree, untested: &[(&str, &str)]) -> Vec<String> {
@@ -231,8 +231,7 @@ fn check_rules(tree: &SourceTree, untested: &[(&str, &str)]) -> Vec<String> {
 /// A missing rule needs an entry in `omitted`, or a table row in the page `differences`.
 fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) -> Vec<String> {
     let defined = defined_rules(page);
-    let first_cells =
-        differences.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
+    let first_cells = Page::parse(differences).rows.into_iter().map(|cells| cells[0]);
     let different: BTreeSet<String> = first_cells.flat_map(rule_ids).map(|(_, id)| id).collect();
     let all: BTreeSet<String> = COMPLETE_FAMILIES
         .iter()
@@ -255,34 +254,24 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
     errors
 }
 
-/// Returns the rules below the heading with this anchor, including those of its subsections.
-fn rules_of_section(page: &str, anchor: &str) -> BTreeSet<String> {
-    let level = |line: &str| line.bytes().take_while(|byte| *byte == b'#').count();
-    let mut lines = page.lines();
-    let Some(heading) = lines.find(|line| anchor_of(line).as_deref() == Some(anchor)) else {
-        return BTreeSet::new();
-    };
-    let section = lines.take_while(|line| !(1..=level(heading)).contains(&level(line)));
-    section.flat_map(defined_rules).collect()
-}
-
 /// Finds links such as `[KV-5][semantics#put]` whose target does not define the rule.
 fn check_rule_links(tree: &SourceTree) -> Vec<String> {
-    let rules = &tree.get(RULES).unwrap().text;
+    let rules = Page::parse(&tree.get(RULES).unwrap().text);
     let mut errors = Vec::new();
     for page in tree.0.iter().filter(|file| is_page(&file.path)) {
-        for (at, _) in page.text.match_indices("][").chain(page.text.match_indices("](")) {
-            let text = page.text[..at].rsplit('[').next().unwrap();
-            let target = page.text[at + 2..].split([']', ')']).next().unwrap();
+        for link in Page::parse(&page.text).links {
+            let target = link.label.unwrap_or(link.target);
             // A link without an anchor leads to the title, whose section is the whole page.
-            let (path, anchor) = target.split_once('#').unwrap_or((target, "semantics"));
+            let (path, anchor) = target.split_once('#').unwrap_or((&target, "semantics"));
             if !path.trim_end_matches(".md").ends_with("semantics") {
                 continue;
             }
-            let defined = rules_of_section(rules, anchor);
-            for (_, id) in rule_ids(text).iter().filter(|(_, id)| !defined.contains(id)) {
-                let line = line_of(&page.text, at);
-                errors.push(format!("{}:{line}: {target} does not define {id}", page.path));
+            let section = rules.section(anchor).unwrap_or_default();
+            let is_defined = |id: &String| {
+                rules.bold_spans.iter().any(|(at, text)| text == id && section.contains(at))
+            };
+            for (_, id) in rule_ids(&link.text).iter().filter(|(_, id)| !is_defined(id)) {
+                errors.push(format!("{}:{}: {target} does not define {id}", page.path, link.line));
             }
         }
     }
@@ -384,6 +373,7 @@ fn a_dead_path_is_detected() {
     let bad = |text| check_paths(&SourceTree::of(&[("docs/a.md", text), ("src/b/c.rs", "")]));
     assert_error(&bad("é\n`src/gone.rs`."), "docs/a.md:2: src/gone.rs does not exist");
     assert_error(&bad("[x](../src/d.rs)"), "dead link ../src/d.rs");
+    assert_error(&bad("![x](a.svg)"), "dead link a.svg");
     assert_error(&bad("[x](b.md#y)"), "dead link b.md");
     assert_no_errors(&bad(
         "`src/b/c.rs`, src/b/, src/b. [y](a.md#z) [w](https://example.org/src/x.rs)",

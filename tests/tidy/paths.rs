@@ -1,6 +1,9 @@
 //! Finds the `crate::..` and `super::..` paths in a source file, with groups expanded.
 
-use super::source::{children_of, is_word, occurrences};
+use proc_macro2::{Delimiter, TokenTree};
+
+use super::source::{SourceTree, children_of};
+use super::syntax::{is_ident, is_punct};
 
 /// A path from the root of the crate, and its position in the code.
 pub(crate) struct UsedPath {
@@ -8,74 +11,67 @@ pub(crate) struct UsedPath {
     pub(crate) path: Vec<String>,
 }
 
-/// Returns every path in `code` that starts with `crate` or `super`.
-pub(crate) fn used_paths(file: &str, code: &str) -> Vec<UsedPath> {
+/// Returns every path that starts with `crate` or `super`, also in the arguments of macros.
+pub(crate) fn used_paths(file: &str, lists: &[Vec<TokenTree>]) -> Vec<UsedPath> {
     let home = module_of(file);
     let mut found = Vec::new();
-    for at in occurrences(code, "crate::") {
-        if !code[..at].ends_with("in ") {
-            expand_use_tree(code, at + "crate::".len(), at, &[], &mut found);
+    for list in lists {
+        for (at, token) in list.iter().enumerate() {
+            let is_root = is_ident(token, "crate") || is_ident(token, "super");
+            if !is_root || !list.get(at + 1).is_some_and(|next| is_punct(next, ':')) {
+                continue;
+            }
+            match &list[..at] {
+                // A visibility such as `pub(in crate::a)` uses nothing.
+                [only] if is_ident(only, "in") => {}
+                [.., before, colon, _] if is_ident(before, "super") && is_punct(colon, ':') => {}
+                _ => expand(&list[at..], token.span().byte_range().start, home.clone(), &mut found),
+            }
         }
     }
-    for at in occurrences(code, "super::").filter(|at| !code[..*at].ends_with("super::")) {
-        let mut from = at;
-        let mut base = home.clone();
-        while code[from..].starts_with("super::") {
-            base.pop();
-            from += "super::".len();
-        }
-        expand_use_tree(code, from, at, &base, &mut found);
-    }
+    found.sort_by_key(|used| used.position);
     found
 }
 
 /// Returns the module path of a file: `node`, `driver`, `open` for `src/node/driver/open.rs`.
 pub(crate) fn module_of(file: &str) -> Vec<String> {
     let path = children_of(file);
-    path.split('/').skip(1).map(Into::into).collect()
+    path.split('/').skip_while(|part| *part != "src").skip(1).map(Into::into).collect()
 }
 
-/// Adds the paths of the use tree at `from`, such as `a::{b, c::d}`, to `bootstrap`.
-///
-/// Returns the position after the use tree.
-fn expand_use_tree(
-    code: &str,
-    from: usize,
-    position: usize,
-    base: &[String],
-    found: &mut Vec<UsedPath>,
-) -> usize {
-    let bytes = code.as_bytes();
-    let mut path = base.to_vec();
-    let mut from = from;
-    loop {
-        from += bytes[from..].iter().take_while(|byte| byte.is_ascii_whitespace()).count();
-        if bytes.get(from) == Some(&b'{') {
-            from += 1;
-            while !matches!(bytes.get(from), None | Some(b'}')) {
-                let end = expand_use_tree(code, from, position, &path, found);
-                let rest = bytes[end..].iter().position(|byte| matches!(byte, b',' | b'}'));
-                from = end + rest.unwrap_or(bytes.len() - end);
-                from += usize::from(bytes.get(from) == Some(&b','));
-                from += bytes[from..].iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+/// Adds the paths at the start of `tokens`, such as `a::{b, c::d}`, which continue `path`.
+fn expand(tokens: &[TokenTree], position: usize, mut path: Vec<String>, found: &mut Vec<UsedPath>) {
+    match tokens.first() {
+        Some(TokenTree::Group(group)) if group.delimiter() == Delimiter::Brace => {
+            let list = Vec::from_iter(group.stream());
+            for tree in list.split(|token| is_punct(token, ',')).filter(|tree| !tree.is_empty()) {
+                expand(tree, position, path.clone(), found);
             }
-            return (from + 1).min(bytes.len());
+            return;
         }
-        let len = bytes[from..].iter().take_while(|byte| is_word(**byte)).count();
-        path.push(code[from..from + len].to_string());
-        from += len;
-        if !code[from..].starts_with("::") || len == 0 {
-            found.push(UsedPath { position, path });
-            return from;
+        Some(TokenTree::Ident(name)) => {
+            match name.to_string().as_str() {
+                "crate" => path.clear(),
+                "super" => path.truncate(path.len().saturating_sub(1)),
+                name => path.push(name.to_owned()),
+            }
+            if let [_, first, second, rest @ ..] = tokens
+                && is_punct(first, ':')
+                && is_punct(second, ':')
+            {
+                return expand(rest, position, path, found);
+            }
         }
-        from += 2;
+        _ => {}
     }
+    found.push(UsedPath { position, path });
 }
 
 #[test]
 fn groups_are_expanded_and_relative_paths_resolved() {
-    let code = "use crate::{a::{b, c::D}, e};\nlet x = super::super::f::<T>();\npub(in crate::g)";
-    let found = used_paths("src/node/driver/open.rs", code);
-    let found: Vec<_> = found.iter().map(|named| named.path.join("::")).collect();
-    assert_eq!(found, ["a::b", "a::c::D", "e", "node::f::"]);
+    let code = "use crate::{a::{b, c::D}, e};\n\
+                pub(in crate::g) fn f() { super::super::f::<T>(); m!(x, [crate::h::I]) }";
+    let tree = SourceTree::of(&[("src/node/driver/open.rs", code)]);
+    let found = Vec::from_iter(tree.0[0].syntax().paths.iter().map(|used| used.path.join("::")));
+    assert_eq!(found, ["a::b", "a::c::D", "e", "node::f", "h::I"]);
 }

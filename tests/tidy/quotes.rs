@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::source::SourceTree;
+use super::markdown::Page;
+use super::source::{SourceTree, line_of};
 use super::{assert_error, assert_no_errors};
 
 /// A code block quotes a file if its info string is one of these prefixes, followed by a path.
@@ -13,44 +14,13 @@ const QUOTE_PREFIXES: [&str; 3] = ["script ", "rust ", "rust,ignore "];
 /// Pages that may name items that are not in this repository, such as those of other crates.
 const UNCHECKED_PAGES: &[&str] = &["docs/decisions/", "CHANGELOG.md"];
 
-/// A fenced code block in a page.
-struct CodeBlock<'a> {
-    /// The line number of the opening backticks. The first line of the page is 1.
-    line: usize,
-    /// The text after the opening backticks.
-    info: &'a str,
-    text: String,
-    closed: bool,
-}
-
-fn code_blocks(page: &str) -> Vec<CodeBlock<'_>> {
-    let mut found: Vec<CodeBlock<'_>> = Vec::new();
-    for (number, line) in page.lines().enumerate() {
-        let open = found.last_mut().filter(|block| !block.closed);
-        match (open, line.strip_prefix("```")) {
-            (Some(block), Some(_)) => block.closed = true,
-            (Some(block), None) => {
-                block.text.push_str(line);
-                block.text.push('\n');
-            }
-            (None, Some(info)) => {
-                let line = number + 1;
-                let text = String::new();
-                found.push(CodeBlock { line, info, text, closed: false });
-            }
-            (None, None) => {}
-        }
-    }
-    found
-}
-
 /// Checks that each code block that quotes a file matches consecutive lines of that file.
 fn check_quotes(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
     for page in tree.0.iter().filter(|file| file.path.ends_with(".md")) {
-        for block in code_blocks(&page.text) {
+        for block in Page::parse(&page.text).code_blocks {
             let place = format!("{}:{}", page.path, block.line);
-            if !block.closed {
+            if !block.is_closed {
                 errors.push(format!("{place}: the code block is not closed"));
             }
             let path = QUOTE_PREFIXES.iter().find_map(|prefix| block.info.strip_prefix(prefix));
@@ -85,19 +55,15 @@ fn check_names(tree: &SourceTree) -> Vec<String> {
         if UNCHECKED_PAGES.iter().any(|free| page.path.starts_with(free)) {
             continue;
         }
-        let mut fenced = false;
-        for (number, line) in page.text.lines().enumerate() {
-            fenced ^= line.starts_with("```");
-            for span in line.split('`').skip(1).step_by(2).filter(|_| !fenced) {
-                let name = span.trim_end_matches("()");
-                let item = name.chars().all(|c| word(c) || c == ':')
-                    && (name.contains("::") || name.contains('_'))
-                    && !name.starts_with('_');
-                let gone = name.split(':').find(|part| !part.is_empty() && !known.contains(part));
-                if let Some(gone) = gone.filter(|_| item) {
-                    let place = format!("{}:{}", page.path, number + 1);
-                    errors.push(format!("{place}: {gone} does not exist in the code"));
-                }
+        for (at, span) in Page::parse(&page.text).code_spans {
+            let name = span.trim_end_matches("()");
+            let item = name.chars().all(|c| word(c) || c == ':')
+                && (name.contains("::") || name.contains('_'))
+                && !name.starts_with('_');
+            let gone = name.split(':').find(|part| !part.is_empty() && !known.contains(part));
+            if let Some(gone) = gone.filter(|_| item) {
+                let place = format!("{}:{}", page.path, line_of(&page.text, at));
+                errors.push(format!("{place}: {gone} does not exist in the code"));
             }
         }
     }
@@ -129,6 +95,7 @@ fn a_wrong_quote_is_detected() {
     assert_error(&bad("```script tests/scripts/a/c\nput a 1\n```\n"), "does not exist");
     assert_error(&bad("```rust tests/scripts/a/b\nput a 2\n```\n"), "does not contain");
     assert_error(&bad("```text\ny\n"), "not closed");
+    assert_error(&bad("```text\ny\n\n```text\nz\n```\n"), "a.md:1: the code block is not closed");
 }
 
 #[test]
@@ -139,6 +106,7 @@ fn an_unknown_name_is_detected() {
     assert_error(&bad("docs/a.md", "x\n`other_name`"), "a.md:2: other_name does not exist");
     assert_error(&bad("docs/a.md", "`some_name` and `Some::other()`"), "other does not exist");
     assert_no_errors(&bad("docs/a.md", "`some_name()`, `Some::some_name`, `word`, `_ms`, `a-b_c`"));
+    assert_error(&bad("docs/a.md", "| a |\n|---|\n| `other_name` |"), "a.md:3: other_name");
     assert_no_errors(&bad("docs/a.md", "`some_script`"));
     assert_no_errors(&bad("docs/a.md", "```text\n`other_name`\n```\n"));
     assert_no_errors(&bad("docs/decisions/1.md", "`other::name`"));

@@ -1,10 +1,10 @@
 //! Checks that the modules of the simulator are layers, so that there are no import cycles.
 
-use super::paths::{module_of, used_paths};
+use super::paths::module_of;
 use super::source::{SourceTree, line_of};
 use super::{assert_error, assert_no_errors};
 
-const PACKAGE: &str = "crates/quorate-sim/";
+const SOURCES: &str = "crates/quorate-sim/src/";
 
 /// The modules, lowest layer first. Except in unit tests, a module may use only lower layers.
 ///
@@ -50,20 +50,18 @@ fn layer_of(path: &[String]) -> Option<usize> {
 
 fn check_layers(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
-    for file in tree.rust().filter(|file| !file.is_all_test()) {
-        let path = file.path.strip_prefix(PACKAGE);
-        let Some(path) = path.filter(|path| path.starts_with("src/") && *path != "src/lib.rs")
-        else {
+    for file in tree.rust().filter(|file| !file.is_all_test) {
+        if file.path.strip_prefix(SOURCES).is_none_or(|path| path == "lib.rs") {
             continue;
-        };
-        let Some(own) = layer_of(&module_of(path)) else {
+        }
+        let Some(own) = layer_of(&module_of(&file.path)) else {
             errors.push(format!("{}: add its module to tests/tidy/simulator_layers.rs", file.path));
             continue;
         };
         // Imports of re-exports from `lib.rs` are rejected, because they hide the item's layer.
-        let used = used_paths(path, &file.shipped).into_iter();
+        let used = file.syntax().paths.iter();
         for used in used.filter(|used| layer_of(&used.path).is_none_or(|other| other > own)) {
-            let line = line_of(&file.shipped, used.position);
+            let line = line_of(file.shipped(), used.position);
             let item = used.path.join("::");
             errors.push(format!("{}:{line}: {item} is not below {}", file.path, LAYERS[own]));
         }
@@ -79,7 +77,7 @@ fn modules_of_the_simulator_use_only_lower_layers() {
 #[test]
 fn an_import_from_a_higher_layer_is_detected() {
     let check = |path: &str, text: &str| {
-        check_layers(&SourceTree::of(&[(format!("{PACKAGE}src/{path}").as_str(), text)]))
+        check_layers(&SourceTree::of(&[(format!("{SOURCES}{path}").as_str(), text)]))
     };
     assert_no_errors(&check("world/open.rs", "use super::World;\nuse crate::node::SimNode;"));
     assert_error(&check("node.rs", "use crate::world::World;"), "world::World is not below node");

@@ -79,7 +79,7 @@ fn check_examples(tree: &SourceTree) -> Vec<String> {
         let is_internal = INTERNAL.iter().any(|internal| file.path.starts_with(internal));
         (EXPORTED.iter().any(|exported| file.path.starts_with(exported))
             || (file.path.starts_with("src/") && !is_internal))
-            && occurrences(&file.shipped, "\n    pub fn ").next().is_some()
+            && occurrences(file.shipped(), "\n    pub fn ").next().is_some()
     };
     let has_example = |file: &SourceFile| {
         let fences = file.text.lines().filter_map(|line| line.trim().strip_prefix("/// ```"));
@@ -100,11 +100,13 @@ fn check_declared(tree: &SourceTree) -> Vec<String> {
             || matches!(folder, "tests" | "examples" | "fuzz/fuzz_targets")
             || folder.ends_with("/src/bin")
             || matches!(name, "lib" | "main" | "build");
-        let declared = tree.rust().any(|parent| {
-            children_of(&parent.path) == folder
-                && occurrences(&parent.code, &format!("mod {name};")).next().is_some()
-        });
-        if !root && !declared {
+        let is_declared = || {
+            tree.rust().any(|parent| {
+                children_of(&parent.path) == folder
+                    && parent.syntax().modules.iter().any(|module| module.name == name)
+            })
+        };
+        if !root && !is_declared() {
             errors.push(format!("{}: no module declares this file", file.path));
         }
     }
@@ -138,7 +140,7 @@ fn every_file_is_declared() {
 
 #[test]
 fn a_wide_line_is_detected() {
-    let bad = |text: &str| check_line_widths(&SourceTree::of(&[("src/a.rs", text)]));
+    let bad = |text: &str| check_line_widths(&SourceTree::of(&[("tests/a.rs", text)]));
     assert_no_errors(&bad(&"x".repeat(MAX_LINE_COLUMNS)));
     assert_error(&bad(&"x".repeat(MAX_LINE_COLUMNS + 1)), "a.rs:1: line has 101 columns");
 }

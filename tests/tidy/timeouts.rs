@@ -19,7 +19,7 @@ const SUFFIXES: &[&str] = &["_TIMEOUTS:", "_ELECTIONS:", "_PER_TIMEOUT:", "_PER_
 fn check_factors(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
     for file in tree.rust().filter(|file| file.path.starts_with("src/") && file.path != TABLE) {
-        let code = &file.shipped;
+        let code = file.shipped();
         let constants = SUFFIXES.iter().flat_map(|suffix| code.match_indices(suffix));
         let mut found = Vec::from_iter(constants.map(|(at, _)| at));
         for name in NAMES.iter().copied().chain(code.lines().filter_map(alias)) {
@@ -69,7 +69,10 @@ fn all_factors_of_the_election_timeout_are_in_the_table() {
 
 #[test]
 fn a_factor_outside_the_table_is_an_error() {
-    let check = |code| check_factors(&SourceTree::of(&[("src/a.rs", code)]));
+    let check = |code: &str| {
+        let text = format!("fn f() {{\n{code}\n}}");
+        check_factors(&SourceTree::of(&[("src/a.rs", &text)]))
+    };
     for code in [
         "const WAIT_TIMEOUTS: u32 = 3;",
         "cx.settings.election * 3",

@@ -1,5 +1,8 @@
 # The settings and functions that `.ci/run` and `.ci/full` share.
 
+# The commit of the last release. Its fixtures are frozen, and a cluster must upgrade from it.
+LAST_RELEASE=cca8cb24f97bfbad495c5800793924d11a40a35c
+
 if [[ "${CI:-}" == "true" ]]; then
   export CARGO_INCREMENTAL=0
 fi
@@ -15,7 +18,7 @@ interop=crates/quorate-etcd/interop
 step_names=()
 declare -A step_commands
 
-# Runs Cargo. Unlike Cargo itself, fails if `cargo test` selects no test, as after a renaming.
+# Runs Cargo. Unlike Cargo itself, fails if `cargo test` runs no test, as after a renaming.
 cargo() {
   if [[ $1 != test || " $* " == *" --no-run "* ]]; then
     command cargo "$@"
@@ -24,8 +27,8 @@ cargo() {
   local output status=0
   output=$(mktemp) || return 1
   command cargo "$@" | tee "$output" || status=$?
-  if ((status == 0)) && ! grep -q '^running [1-9][0-9]* test' "$output"; then
-    echo "\`cargo $*\` selects no test: correct its filter" >&2
+  if ((status == 0)) && ! grep -q '^test result: .* [1-9][0-9]* passed' "$output"; then
+    echo "\`cargo $*\` runs no test: correct its filter" >&2
     status=1
   fi
   rm "$output"
@@ -42,16 +45,25 @@ step() {
   step_commands[$1]=$(printf ' %q' "${@:2}")
 }
 
-# run_steps [--list | NAME...]: runs the named steps, or all, and prints a summary. A failed step
-# does not stop the others.
+# run_steps [--list | [--skip NAME]... [NAME]...]: runs the named steps, or all, and prints a
+# summary. A failed step does not stop the others. Only `--skip` skips a step.
 run_steps() {
-  local name from result summary=() failed=()
+  local name from result selected=() skips=() summary=() passed=() failed=() skipped=()
   if [[ $* == --list ]]; then
     printf '%s\n' "${step_names[@]}"
     return
   fi
-  if (($# == 0)); then set -- "${step_names[@]}"; fi
-  for name in "$@"; do
+  while (($# > 0)); do
+    if [[ $1 == --skip ]] && (($# > 1)); then
+      skips+=("$2")
+      shift 2
+    else
+      selected+=("$1")
+      shift
+    fi
+  done
+  if ((${#selected[@]} == 0)); then selected=("${step_names[@]}"); fi
+  for name in "${selected[@]}" "${skips[@]}"; do
     if [[ -z $name || -z ${step_commands[$name]:-} ]]; then
       echo "there is no step \"$name\": \`$0 --list\` prints the names" >&2
       return 2
@@ -60,11 +72,15 @@ run_steps() {
 
   # A program that handles Ctrl-C would otherwise count as a failure, and the next step would begin.
   trap 'exit 130' INT
-  for name in "$@"; do
+  for name in "${selected[@]}"; do
     echo "== $name:${step_commands[$name]}"
     from=$SECONDS
-    if (eval "${step_commands[$name]}"); then
+    if [[ " ${skips[*]} " == *" $name "* ]]; then
+      result=SKIPPED
+      skipped+=("$name")
+    elif (eval "${step_commands[$name]}"); then
       result="passed in $((SECONDS - from)) s"
+      passed+=("$name")
     else
       result="FAILED after $((SECONDS - from)) s"
       failed+=("$name")
@@ -73,11 +89,17 @@ run_steps() {
     summary+=("$name" "$result")
   done
 
+  local total=${#selected[@]}
   echo "== summary"
   printf '%-24s %s\n' "${summary[@]}"
   if ((${#failed[@]} > 0)); then
-    echo "== ${#failed[@]} of $# checks FAILED in $SECONDS s: repeat them with \`$0 ${failed[*]}\`"
+    echo "== ${#failed[@]} of $total checks FAILED in $SECONDS s:" \
+      "repeat them with \`$0 ${failed[*]}\`"
     return 1
+  elif ((${#skipped[@]} > 0)); then
+    echo "== ${#passed[@]} of $total checks passed in $SECONDS s; SKIPPED: ${skipped[*]}"
+    ((${#passed[@]} > 0))
+  else
+    echo "== all $total checks passed in $SECONDS s"
   fi
-  echo "== all $# checks passed in $SECONDS s"
 }

@@ -36,18 +36,20 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The check of an upgrade builds an earlier commit.
+          # Several checks compare with the commit of the last release.
           fetch-depth: 0
       - name: Install the tools
         run: |
           apt-get update
-          apt-get install --yes python3-pip python3-venv
+          apt-get install --yes npm python3-pip python3-venv
           rustup component add clippy rustfmt
           # The checkout belongs to the user of the runner, and the container runs as root.
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
       - if: github.event_name != 'schedule'
         run: .ci/run
+      - if: github.event_name == 'schedule'
+        uses: mamba-org/setup-micromamba@v2
       - if: github.event_name == 'schedule'
         run: .ci/full
 
@@ -77,7 +79,9 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: Swatinem/rust-cache@v2
-      - run: cargo test --locked --no-fail-fast -p quorate -p quorate-sim -p quorate-tests -p quorate-unit-tests
+      - run: >-
+          cargo test --locked --no-fail-fast -p quorate -p quorate-sim -p quorate-simulator-tests
+          -p quorate-tests -p quorate-unit-tests
       # The tests of these packages use signals and files of Linux.
       - run: cargo build --locked -p quorate-tcp -p quorate-cli
       # This program needs Unix.

@@ -16,7 +16,6 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, str(HERE.parents[1] / "crates/quorate-etcd/interop"))
 
 import packages
-
 from cluster import TARGET
 
 Labels = dict[str, str]

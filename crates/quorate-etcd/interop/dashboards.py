@@ -5,12 +5,21 @@ The queries come from Debian's source packages of etcd 3.4.23 and 3.5.16. Needs 
 """
 
 import json
+import math
 import re
 import urllib.parse
 
 import packages
-from cluster import (ADDRESS, Cluster, argument_parser, eventually, expect, free_port, http_request,
-                     run_steps)
+from cluster import (
+    ADDRESS,
+    Cluster,
+    argument_parser,
+    eventually,
+    expect,
+    free_port,
+    http_request,
+    run_steps,
+)
 
 # The alerts of etcd 3.4 also cover the v2 API, which these members do not serve.
 V2_METRICS = "etcd_http_"
@@ -55,7 +64,7 @@ class Monitoring:
         """Waits until a query returns a number."""
 
         def check():
-            assert any(value == value for value in self.values(query)), f"no value for {query}"
+            assert not all(map(math.isnan, self.values(query))), f"no value for {query}"
 
         eventually(check)
 

@@ -15,8 +15,17 @@ import subprocess
 import time
 
 import packages
-from cluster import (ADDRESS, Cluster, Member, argument_parser, eventually, expect, expect_in,
-                     free_port, run_steps)
+from cluster import (
+    ADDRESS,
+    Cluster,
+    Member,
+    argument_parser,
+    eventually,
+    expect,
+    expect_in,
+    free_port,
+    run_steps,
+)
 
 
 def fill_in(sample, settings):
@@ -42,7 +51,7 @@ class Life:
         """Runs etcdctl, and returns its exit status and its output."""
         command = [self.etcdctl, *(flags or self.cluster.client_flags()), *line.split()]
         done = subprocess.run(command, input=stdin, text=True, timeout=150, stdout=subprocess.PIPE,
-                              stderr=subprocess.STDOUT)
+                              stderr=subprocess.STDOUT, check=False)
         return done.returncode, done.stdout
 
     def ctl(self, line, flags=None, stdin=""):

@@ -56,7 +56,8 @@ class Machines(Cluster):
 
     def etcdctl(self, url, *arguments):
         command = [packages.etcdctl_3_4(self.cache), f"--endpoints={self.localize(url)}"]
-        done = subprocess.run([*command, *arguments], text=True, capture_output=True, timeout=60)
+        done = subprocess.run([*command, *arguments], text=True, capture_output=True, timeout=60,
+                              check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout.split()
 
@@ -148,9 +149,10 @@ def compare_flags(server, etcd):
     """Checks that `server` knows each flag in the help of `etcd`, and when it needs a value."""
 
     def accepts(program, flag):
-        return subprocess.run([program, "--version", flag], capture_output=True).returncode == 0
+        return subprocess.run([program, "--version", flag], capture_output=True,
+                              check=False).returncode == 0
 
-    text = subprocess.run([etcd, "--help"], text=True, capture_output=True)
+    text = subprocess.run([etcd, "--help"], text=True, capture_output=True, check=False)
     flags = dict(re.findall(r"(?m)^\s+(--[\w-]+) *(?:'([^'\n]*)')?", text.stdout + text.stderr))
     assert len(flags) > 60, flags
     compared, different = 0, []

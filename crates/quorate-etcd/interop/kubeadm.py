@@ -12,8 +12,18 @@ import ssl
 import urllib.error
 
 import packages
-from cluster import (ADDRESS, Cluster, argument_parser, eventually, expect, expect_error, expect_in,
-                     free_port, http_request, run_steps)
+from cluster import (
+    ADDRESS,
+    Cluster,
+    argument_parser,
+    eventually,
+    expect,
+    expect_error,
+    expect_in,
+    free_port,
+    http_request,
+    run_steps,
+)
 
 VERSION, TOKEN = "1.34.3", "interop"
 arguments = argument_parser(__doc__).parse_args()

@@ -13,8 +13,16 @@ import sys
 import time
 
 import packages
-from cluster import (ADDRESS, Cluster, argument_parser, eventually, expect, free_port, http_request,
-                     run_steps)
+from cluster import (
+    ADDRESS,
+    Cluster,
+    argument_parser,
+    eventually,
+    expect,
+    free_port,
+    http_request,
+    run_steps,
+)
 
 parser = argument_parser(__doc__)
 parser.add_argument("--v2", action="store_true", help="use the v2 API, not the JSON gateway")

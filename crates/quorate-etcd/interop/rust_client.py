@@ -60,7 +60,7 @@ def main():
         environment = dict(os.environ, ENDPOINT=address, RUST_BACKTRACE="0")
         for program in programs:
             done = subprocess.run([program, "--test-threads=1"], env=environment, text=True,
-                                  stdout=subprocess.PIPE, timeout=300)
+                                  stdout=subprocess.PIPE, timeout=300, check=False)
             results = re.findall(r"(?m)^test (\w+) \.\.\. (.*)$", done.stdout)
             assert results, done.stdout
             for name, result in results:

@@ -30,7 +30,7 @@ class Release:
     def ctl(self, cluster, line, stdin=""):
         """Runs etcdctl, which must succeed, and returns its output."""
         done = subprocess.run(self.command(cluster, line), input=stdin, text=True, timeout=60,
-                              capture_output=True)
+                              capture_output=True, check=False)
         assert done.returncode == 0, f"etcdctl {line}: {done.stderr}"
         return done.stdout
 
@@ -111,7 +111,8 @@ def etcd_continues_our_snapshot_and_we_continue_its(server, release):
             expect(release.hash(etcd, flags), release.hash(ours, flags))
         expect(release.events(etcd, 3), release.events(ours, 3))
         expect(release.leases(etcd), release.leases(ours))
-        older = subprocess.run(release.command(etcd, "get a --rev=2"), capture_output=True)
+        older = subprocess.run(release.command(etcd, "get a --rev=2"), capture_output=True,
+                               check=False)
         expect_in(b"has been compacted", older.stderr)
 
         # etcd changes the trees that we have written, and outdates what we know about the lease.
@@ -167,7 +168,7 @@ def its_restore_of_our_snapshot_starts_with_a_wal_dir(server, release):
         program = [release.etcdutl, "snapshot"] if bump else None
         release.restore(new, release.save(old), [f"--wal-dir={wal}", *flags], program)
         new.start(FAST | {"wal-dir": wal})
-        revision = expect_restored(release, new, 7 + bump, release.read(old)[1])
+        expect_restored(release, new, 7 + bump, release.read(old)[1])
         if not new.is_etcd:
             # The revision is now that of a compaction, and no version has it.
             with Cluster(release.etcd, size=1, tls=False) as etcd:
@@ -201,7 +202,7 @@ def users_and_roles_move_in_both_directions(server, release):
                             (f"--user={name}:wrong", b"invalid user ID or password"),
                             ("", b"user name is empty")]:
             command = release.command(cluster, f"{login} --dial-timeout=30s put other 1")
-            expect_in(text, subprocess.run(command, capture_output=True).stderr)
+            expect_in(text, subprocess.run(command, capture_output=True, check=False).stderr)
 
     root, cheap = "--user=root:root --dial-timeout=30s", FAST | {"bcrypt-cost": 4}
     with (Cluster(release.etcd, size=1, tls=False) as etcd, Cluster(server, 1, False) as ours,

@@ -18,8 +18,16 @@ import ssl
 import threading
 from pathlib import Path
 
-from cluster import (ADDRESS, Cluster, eventually, expect, expect_in, free_port, http_request,
-                     run_steps)
+from cluster import (
+    ADDRESS,
+    Cluster,
+    eventually,
+    expect,
+    expect_in,
+    free_port,
+    http_request,
+    run_steps,
+)
 from packages import run
 
 # A step takes at least 2 s, so it contains a state check.

@@ -28,7 +28,7 @@ class Administration:
 
     def attempt(self, user, line, stdin=""):
         done = subprocess.run(self.command(user, line), input=stdin, text=True, timeout=100,
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
         return done.returncode, re.sub(r'(?m)^\{"level".*\n', "", done.stdout)
 
     def check(self, user, line, words=None, stdin=""):

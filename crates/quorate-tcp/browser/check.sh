@@ -8,7 +8,7 @@ programs=$(realpath "$1")
 dir=$(realpath -m "$2")
 cd "$(dirname "$0")"
 
-python_tools=(playwright==1.56.0 ruff==0.17.8 mypy==2.5.0)
+python_tools=(playwright==1.56.0 mypy==2.5.0)
 node_tools=(typescript@7.1.2 @biomejs/biome@2.6.12)
 tools=$dir/tools
 versions="${python_tools[*]} ${node_tools[*]}"
@@ -22,6 +22,5 @@ export PYTHONPATH=$tools/python PATH=$tools/python/bin:$tools/node/node_modules/
 
 biome lint --error-on-warnings ../src/http/overview.{js,css}
 tsc --noEmit --allowJs --checkJs --strict --target es2023 --lib es2023,dom ../src/http/overview.js
-ruff check --no-cache --line-length 100 dashboard.py
 mypy --strict --cache-dir "$tools/mypy" dashboard.py
 python3 dashboard.py "$programs/examples/overview" "$programs/quorate" "$dir" "${@:3}"

@@ -1,6 +1,6 @@
 //! What a closing node does with its pending requests.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_executor::block_on;
 use quorate::{Config, ErrorKind, LocalCluster, LocalNetwork, Node, Outage, WriteOutcome};
@@ -21,7 +21,9 @@ fn close(node: &Node, meanwhile: impl FnOnce()) {
     std::thread::scope(|scope| {
         let closed = scope.spawn(|| node.close(TIMEOUT).wait());
         let read = || node.store().get("k").timeout(Duration::from_millis(1)).wait();
+        let started = Instant::now();
         while !read().is_err_and(|error| error.kind() == ErrorKind::Closed) {
+            assert!(started.elapsed() < TIMEOUT, "the closing node still accepts requests");
             std::thread::park_timeout(Duration::from_millis(1));
         }
         let error = node.store().put("late", "v").wait().unwrap_err();

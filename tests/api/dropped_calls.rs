@@ -79,6 +79,16 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
 
 /// JOB-7
 async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) {
+    for _ in 0..20 {
+        if check_dropped_claim(via).await {
+            return;
+        }
+    }
+    panic!("each claim completed before the test could drop it");
+}
+
+/// Drops a claim, and checks the order of the jobs. Returns `false` if the claim completes first.
+async fn check_dropped_claim(via: Via) -> bool {
     let (_cluster, stores) = via.open(3);
     let here = stores[0].clone();
     let there = stores[1].clone();
@@ -93,8 +103,7 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
         job = poll_once(&mut dropped).await;
     }
     if job.is_some() {
-        // The write has committed already, so nothing can be dropped.
-        return;
+        return false;
     }
     drop(dropped);
     // The claim and the release each delete one record and put another one.
@@ -109,6 +118,7 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
         assert_eq!((job.value(), job.attempt()), (value.as_bytes(), 1));
         job.ack().await.unwrap();
     }
+    true
 }
 
 /// JOB-7: A program that shuts down leaves its loop and closes the node, often with the future in

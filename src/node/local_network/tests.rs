@@ -317,9 +317,13 @@ fn the_delay_thread_ends_with_the_network() {
     nodes.send(A, B, &["never"]);
     let routes = Arc::downgrade(&nodes.network.routes);
     drop(nodes);
-    while routes.strong_count() > 0 {
+    for _ in 0..30_000 {
+        if routes.strong_count() == 0 {
+            break;
+        }
         std::thread::park_timeout(Duration::from_millis(1));
     }
+    assert_eq!(routes.strong_count(), 0, "the delay thread still runs after 30 seconds");
 }
 
 #[test]

@@ -1,9 +1,20 @@
 //! Tests of the sources of settings, of their table, and of the resulting configuration.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::net::{IpAddr, UdpSocket};
 
 use super::table::{GATEWAY, PROTECTIONS, RESTORE, SERVER};
 use super::*;
+
+thread_local! {
+    static DEFAULT_ROUTE_ADDRESS: Cell<Option<IpAddr>> = const { Cell::new(None) };
+}
+
+/// Replaces the lookup of the default route, so that no test depends on the machine's network.
+pub(super) fn default_route_address() -> Option<IpAddr> {
+    DEFAULT_ROUTE_ADDRESS.get()
+}
 
 fn read(flags: &str, environment: &[(&str, &str)]) -> Result<SettingValues> {
     let args = ["quorate-etcd"].into_iter().chain(flags.split_whitespace());
@@ -455,14 +466,16 @@ fn a_member_with_data_and_only_https_ignores_the_http_urls_of_an_old_list() {
 /// Source: etcd 3.5.1 and 3.5.30.
 #[test]
 fn a_wildcard_replaces_default_urls_by_the_address_of_the_default_route() {
-    let route = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
-    let Ok(()) = route.connect("198.51.100.1:1") else { return };
-    let host = route.local_addr().unwrap().ip();
     let address = |flags: &str| {
         let flags = format!("--listen-peer-urls http://0.0.0.0:7 {flags}");
         settings(&flags).unwrap().member.listed_address().unwrap()
     };
-    let detected = format!("http://{host}:7");
+    assert_eq!(address(""), "http://localhost:2380", "there is no default route");
+    DEFAULT_ROUTE_ADDRESS.set(Some("2001:db8::7".parse().unwrap()));
+    assert_eq!(address(""), "http://[2001:db8::7]:7");
+
+    DEFAULT_ROUTE_ADDRESS.set(Some([192, 0, 2, 7].into()));
+    let detected = "http://192.0.2.7:7";
     assert_eq!(address(""), detected);
     assert_eq!(address(&format!("--initial-cluster default={detected},b=http://b:1")), detected);
     assert_eq!(address("--initial-advertise-peer-urls http://a:1"), "http://a:1");
@@ -471,6 +484,13 @@ fn a_wildcard_replaces_default_urls_by_the_address_of_the_default_route() {
     let file = read_yaml("listen-client-urls: http://0.0.0.0:7", "").unwrap();
     assert_eq!(ServerSettings::new(&file).unwrap().advertised_client_urls[0].to_string(), detected);
     assert_fails(settings("--listen-client-urls http://0.0.0.0:7"), "must be set too");
+}
+
+#[test]
+fn the_source_address_is_the_local_end_of_the_route() {
+    let remote = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let remote = remote.local_addr().unwrap();
+    assert_eq!(url::source_address(&remote.to_string()), Some(remote.ip()));
 }
 
 #[test]

@@ -6,9 +6,8 @@ use std::str::FromStr;
 
 use anyhow::{Context, Error, Result, ensure};
 
-/// Addresses from the ranges reserved for documentation. They are on no local network, so the
-/// system would reach them through its default route.
-const REMOTE_ADDRESSES: [&str; 2] = ["203.0.113.1:9", "[2001:db8::1]:9"];
+#[cfg(test)]
+use super::tests::default_route_address;
 
 /// A URL of the form `http://HOST:PORT` or `unix://PATH`, or with `https` or `unixs` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,15 +96,22 @@ pub(super) fn detect_url(advertised: &[Url], default: &str, listen: &[Url]) -> O
     if member_address(advertised) != default || first.host != "0.0.0.0" || first.path.is_some() {
         return None;
     }
-    let host = match REMOTE_ADDRESSES.into_iter().find_map(source_address)? {
+    let host = match default_route_address()? {
         IpAddr::V4(ip) => ip.to_string(),
         IpAddr::V6(ip) => format!("[{ip}]"),
     };
     Some(Url { host, ..first.clone() })
 }
 
+/// Returns the IP address of this machine on its default route, if it has such a route.
+#[cfg(not(test))]
+fn default_route_address() -> Option<IpAddr> {
+    // These addresses are reserved for documentation, so they are on no local network.
+    ["203.0.113.1:9", "[2001:db8::1]:9"].into_iter().find_map(source_address)
+}
+
 /// Returns the IP address from which this machine would reach `remote`. This sends nothing.
-fn source_address(remote: &str) -> Option<IpAddr> {
+pub(super) fn source_address(remote: &str) -> Option<IpAddr> {
     let socket = UdpSocket::bind(if remote.starts_with('[') { "[::]:0" } else { "0.0.0.0:0" });
     let socket = socket.ok()?;
     socket.connect(remote).ok()?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -20,7 +20,7 @@ use super::scenarios::{join_scenarios, spawn};
 fn members_listen_on_each_kind_of_socket() {
     join_scenarios([
         spawn(socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit),
-        spawn(each_wildcard_listens_on_both_ip_versions),
+        spawn(each_wildcard_listens_on_ipv4),
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         spawn(each_wildcard_works_on_a_machine_without_ipv6),
         spawn(two_members_share_their_ports_only_with_socket_reuse_port),
@@ -89,15 +89,22 @@ fn start_on_wildcards(dir: &Path, variables: &[(&str, &str)]) -> (TestProcess, [
     (program, ports)
 }
 
-async fn each_wildcard_listens_on_both_ip_versions() {
+fn assert_each_wildcard_listens_on(host: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (_program, ports) = start_on_wildcards(dir.path(), &[]);
-    let hosts = ["127.0.0.1", "[::1]"].into_iter();
-    for host in hosts.filter(|host| TcpListener::bind(format!("{host}:0")).is_ok()) {
-        for port in ports {
-            assert_contains(&http_get(&format!("{host}:{port}"), "/health"), &["200 OK"]);
-        }
+    for port in ports {
+        assert_contains(&http_get(&format!("{host}:{port}"), "/health"), &["200 OK"]);
     }
+}
+
+async fn each_wildcard_listens_on_ipv4() {
+    assert_each_wildcard_listens_on("127.0.0.1");
+}
+
+#[test]
+#[ignore = "it needs IPv6"]
+fn each_wildcard_listens_on_ipv6() {
+    assert_each_wildcard_listens_on("[::1]");
 }
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

@@ -53,7 +53,9 @@ async fn a_watch_stream_that_is_not_read_does_not_defeat_a_compaction() {
     let request = pb::CompactionRequest { revision, physical: true };
     kv_client(member.channel.clone()).compact(request).await.unwrap();
     member.wait_for_limit(1).await;
-    while unread.message().await.unwrap().unwrap().compact_revision != revision {}
+    let read =
+        async { while unread.message().await.unwrap().unwrap().compact_revision != revision {} };
+    tokio::time::timeout(PATIENCE, read).await.expect("the stream does not report the compaction");
 }
 
 #[tokio::test]

@@ -23,11 +23,12 @@ const WITH_FULL_EFFORT: (&str, &str) = ("Some(DEFAULT_PERCENT)", "Some(100)");
 /// The source that `tests/bugs/main.rs` compiles as one crate.
 const BUG_TEST_SOURCES: &[Folder] = &[
     ("src", &[WITHOUT_UNIT_TESTS, WITH_FULL_EFFORT]),
-    // The unit tests become functions, which the tests of the bugs can call.
+    ("crates/quorate-sim/src", &[WITHOUT_UNIT_TESTS, ("crate::", "crate::simulator::")]),
+    // The scenarios become functions, which the tests of the bugs can call.
     (
-        "crates/quorate-sim/src",
+        "tests/simulator",
         &[
-            ("crate::", "crate::simulator::"),
+            ("quorate_sim::", "crate::simulator::"),
             ("\nmod ", "\npub mod "),
             ("#[test]\nfn ", "pub fn "),
             ("#[test]", ""),

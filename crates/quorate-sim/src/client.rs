@@ -14,13 +14,13 @@ use quorate::internals::{ClientHost, Instant, Scheduler};
 use quorate::{Access, NodeId, Result};
 
 /// The process of a client. It never restarts. All times are simulated times in nanoseconds.
-pub(super) struct SimClient {
+pub struct SimClient {
     /// The id by which the checkers identify the client, as they identify a machine.
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) access: Access,
-    pub(super) host: Arc<SimClientHost>,
-    pub(super) clock: LocalClock,
+    pub host: Arc<SimClientHost>,
+    pub clock: LocalClock,
     pub(super) is_running: bool,
     /// Whether a workload has begun to stop the client.
     #[cfg(feature = "selftest")]
@@ -31,7 +31,7 @@ pub(super) struct SimClient {
 
 /// The environment of a simulated client: its clock, and the waker of the task that stands in for
 /// its thread.
-pub(super) struct SimClientHost {
+pub struct SimClientHost {
     runtime: Weak<dyn Runtime>,
     position: usize,
     /// The clock's last reading, in nanoseconds. While the world is locked, the client gets this

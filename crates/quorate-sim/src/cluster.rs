@@ -74,7 +74,8 @@ use quorate::{Call, Error, NodeId, Result, Store};
 /// ```
 #[derive(Clone)]
 pub struct Cluster {
-    pub(super) shared: Arc<Simulation>,
+    #[doc(hidden)]
+    pub shared: Arc<Simulation>,
 }
 
 impl Cluster {
@@ -138,7 +139,8 @@ impl Cluster {
         Ok(transfer_leader(&self.backend(member)?, to))
     }
 
-    pub(super) fn backend(&self, member: &str) -> Result<Arc<dyn Backend>> {
+    #[doc(hidden)]
+    pub fn backend(&self, member: &str) -> Result<Arc<dyn Backend>> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();
         let Some(running) = world.machines.running(position) else {
@@ -175,7 +177,8 @@ impl Cluster {
         self.with_machine(member, |node| node.member)
     }
 
-    pub(super) fn position(&self, member: &str) -> Result<usize> {
+    #[doc(hidden)]
+    pub fn position(&self, member: &str) -> Result<usize> {
         let world = self.shared.world.lock();
         let found = world.machines.iter().position(|node| node.name == member);
         found.ok_or_else(|| {
@@ -334,7 +337,8 @@ impl Cluster {
 #[cfg(feature = "selftest")]
 impl Cluster {
     /// Returns the permanent id of a member's machine, which the checkers use.
-    pub(super) fn machine_id(&self, member: &str) -> Result<NodeId> {
+    #[doc(hidden)]
+    pub fn machine_id(&self, member: &str) -> Result<NodeId> {
         self.with_machine(member, |node| node.id)
     }
 
@@ -346,7 +350,8 @@ impl Cluster {
     /// Polls a task, or processes an event that is due at the current time.
     ///
     /// Returns false if no task or event is ready, and after a failure.
-    pub(super) fn step_now(&self) -> bool {
+    #[doc(hidden)]
+    pub fn step_now(&self) -> bool {
         let world = self.shared.world.lock();
         let is_due = world.cx.queue.next_at().is_some_and(|at| at <= world.cx.now);
         drop(world);
@@ -370,7 +375,8 @@ impl Cluster {
     }
 
     /// Returns whether enough members can run to form a quorum.
-    pub(super) fn has_quorum(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_quorum(&self) -> bool {
         self.shared.world.lock().machines.has_quorum()
     }
 }

@@ -13,32 +13,60 @@ use crate::cluster::builder::Builder;
 use crate::network::HeldEnvelope;
 use crate::node::SimNode;
 use crate::world::World;
+use crate::world::events::ProcessEvent;
 use quorate::internals::{Core, EnvelopeAddress, Input};
 use quorate::{NodeId, Result};
 
 /// A time so far in the future that no test reaches it.
-pub(super) const NEVER: u64 = u64::MAX;
+const NEVER: u64 = u64::MAX;
 
 impl World {
+    /// Pauses a member's process until it is [resumed](Self::resume).
+    pub fn pause_until_resumed(&mut self, position: usize) {
+        if let Some(node) = self.machines.get_mut(position) {
+            node.paused_until = NEVER;
+        }
+    }
+
+    /// Resumes the process and the disk of a member. The disk completes its pending operations.
+    pub fn resume(&mut self, position: usize) {
+        let Some(node) = self.machines.get_mut(position) else { return };
+        node.paused_until = 0;
+        node.stalled_until = 0;
+        let Some(running) = node.running() else { return };
+
+        let mut completions = vec![ProcessEvent::ValuesRead; running.queues.value_reads.len()];
+        if running.writing.is_some() {
+            completions.push(ProcessEvent::WriteDone);
+        }
+        if running.is_job_running {
+            completions.push(ProcessEvent::JobDone);
+        }
+        for event in completions {
+            self.machines.schedule(&mut self.cx, position, Duration::ZERO, event);
+        }
+        self.schedule_iteration(position);
+    }
+
     /// Stalls a disk until a script resumes it.
     ///
     /// While the disk is stalled, its operations complete only when the test calls
     /// [`complete_write`](Self::complete_write) or [`run_snapshot_job`](Self::run_snapshot_job).
-    pub(super) fn stall_until_resumed(&mut self, position: usize) {
+    pub fn stall_until_resumed(&mut self, position: usize) {
         if let Some(node) = self.machines.get_mut(position) {
             node.stalled_until = NEVER;
         }
     }
 
     /// Writes the current batch of a member now. The member halts if the write fails.
-    pub(super) fn complete_write(&mut self, position: usize) {
+    pub fn complete_write(&mut self, position: usize) {
         if let Err(error) = self.logs().write(position) {
             self.stopper().halt(position, error);
         }
     }
 
     /// Advances the clock of one member only.
-    pub(super) fn advance(&mut self, position: usize, duration: Duration) {
+    pub fn advance(&mut self, position: usize, duration: Duration) {
         if let Some(node) = self.machines.get_mut(position) {
             node.clock.jump(self.cx.now, duration);
         }

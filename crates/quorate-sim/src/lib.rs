@@ -75,7 +75,6 @@
 //!
 //! ```text
 //!   the tests of quorate (only with the feature `selftest`)
-//!     scenarios, script   hand-written tests, and the runner of the golden scripts
 //!     selftest            random clients and changes of the members
 //!     control             runs a cluster step by step, for scripts and fuzz targets
 //!   the public API
@@ -116,6 +115,7 @@ mod backend;
 )]
 pub mod check;
 mod checker;
+#[allow(missing_debug_implementations, reason = "for the tests of this repository")]
 mod client;
 mod clock;
 mod cluster;
@@ -135,21 +135,39 @@ mod faults;
     reason = "for the tests of this repository"
 )]
 pub mod history;
-mod local_clock;
-mod network;
-mod node;
-#[cfg(test)]
-mod scenarios;
-#[cfg(test)]
-mod script;
+#[doc(hidden)]
+pub mod local_clock;
+#[doc(hidden)]
+pub mod network;
+#[doc(hidden)]
+#[allow(
+    missing_debug_implementations,
+    rustdoc::private_intra_doc_links,
+    reason = "for the tests of this repository"
+)]
+pub mod node;
 #[cfg(feature = "selftest")]
 #[doc(hidden)]
+#[allow(
+    missing_debug_implementations,
+    rustdoc::private_intra_doc_links,
+    reason = "for the tests of this repository"
+)]
 pub mod selftest;
+#[allow(missing_debug_implementations, reason = "for the tests of this repository")]
 mod simulation;
+#[allow(missing_debug_implementations, reason = "for the tests of this repository")]
 mod tasks;
-mod trace;
+#[doc(hidden)]
+pub mod trace;
 mod transport;
-mod world;
+#[doc(hidden)]
+#[allow(
+    missing_debug_implementations,
+    rustdoc::private_intra_doc_links,
+    reason = "for the tests of this repository"
+)]
+pub mod world;
 
 use quorate::internals::disk;
 #[doc(hidden)]
@@ -158,6 +176,8 @@ pub use quorate::internals::rng;
 pub use clock::{Clock, Sleep};
 pub use cluster::Cluster;
 pub use cluster::builder::Builder;
+#[doc(hidden)]
+pub use cluster::builder::GENESIS_INDEX;
 #[cfg(feature = "selftest")]
 #[doc(hidden)]
 pub use control::ControlledCluster;

@@ -7,7 +7,7 @@ use quorate::internals::{Instant, nanos};
 
 /// The clock of a member. It never goes back, has its own rate, and can jump forward.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LocalClock {
+pub struct LocalClock {
     /// The true time of the last jump or change of rate, in nanoseconds.
     true_time: u64,
     /// The reading of this clock at `true_time`, in nanoseconds.
@@ -15,7 +15,7 @@ pub(super) struct LocalClock {
     /// The drift in parts per million: positive for a fast clock, negative for a slow clock.
     rate: i64,
     /// How far the wall clock of the process is ahead of the true time. It does not drift.
-    pub(super) wall_lead: Duration,
+    pub wall_lead: Duration,
 }
 
 const MILLION: i128 = 1_000_000;
@@ -32,7 +32,7 @@ impl LocalClock {
     }
 
     /// Converts a time on the simulation's clock to the reading of this clock.
-    pub(super) fn at(&self, true_time: u64) -> Instant {
+    pub fn at(&self, true_time: u64) -> Instant {
         let passed = i128::from(true_time.saturating_sub(self.true_time));
         let local = passed * (MILLION + i128::from(self.rate)) / MILLION;
         Instant::from_nanos(self.local.saturating_add(u64::try_from(local).unwrap_or(u64::MAX)))
@@ -41,7 +41,7 @@ impl LocalClock {
     /// Returns the earliest simulation time at which this clock reaches `local`.
     ///
     /// The result is never earlier than the last jump or change of rate.
-    pub(super) fn simulation_time_at(&self, local: Instant) -> u64 {
+    pub fn simulation_time_at(&self, local: Instant) -> u64 {
         let ahead = i128::from(local.nanos().saturating_sub(self.local));
         let rate = MILLION + i128::from(self.rate);
         let passed = (ahead * MILLION + rate - 1) / rate;
@@ -49,14 +49,14 @@ impl LocalClock {
     }
 
     /// Sets the drift to `rate` parts per million, starting at `true_time`.
-    pub(super) fn set_rate(&mut self, true_time: u64, rate: i64) {
+    pub fn set_rate(&mut self, true_time: u64, rate: i64) {
         self.local = self.at(true_time).nanos();
         self.true_time = true_time;
         self.rate = rate;
     }
 
     /// Moves the clock and the wall clock forward by `duration`.
-    pub(super) fn jump(&mut self, true_time: u64, duration: Duration) {
+    pub fn jump(&mut self, true_time: u64, duration: Duration) {
         self.local = self.at(true_time).after(duration).nanos();
         self.wall_lead = self.wall_lead.saturating_add(duration);
         self.true_time = true_time;
@@ -75,31 +75,4 @@ pub(super) fn system_time(at: Instant) -> std::time::Instant {
     static ZERO: OnceLock<std::time::Instant> = OnceLock::new();
     let zero = *ZERO.get_or_init(std::time::Instant::now);
     zero.checked_add(Duration::from_nanos(at.nanos())).unwrap_or(zero)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_clock_converts_between_true_and_local_time() {
-        let mut clock = LocalClock::default();
-        assert_eq!(clock.at(7), Instant::from_nanos(7));
-        clock.set_rate(1_000, 500_000);
-        assert_eq!(clock.at(1_000), Instant::from_nanos(1_000));
-        assert_eq!(clock.at(3_000), Instant::from_nanos(4_000));
-        clock.jump(3_000, Duration::from_nanos(96_000));
-        assert_eq!(clock.at(3_000), Instant::from_nanos(100_000));
-        clock.set_rate(3_000, -333_333);
-        for local in [100_000, 100_001, 100_002, 123_456] {
-            let true_time = clock.simulation_time_at(Instant::from_nanos(local));
-            assert!(clock.at(true_time).nanos() >= local, "shows less than {local} at {true_time}");
-            assert!(true_time == 3_000 || clock.at(true_time - 1).nanos() < local);
-        }
-        assert_eq!(
-            clock.simulation_time_at(Instant::from_nanos(5)),
-            3_000,
-            "the time of the last change"
-        );
-    }
 }

@@ -37,11 +37,11 @@ struct Link {
 
 /// The loss of the first `lost` envelopes in each `period` of envelopes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PeriodicLoss {
-    pub(super) lost: u64,
-    pub(super) period: u64,
+pub struct PeriodicLoss {
+    pub lost: u64,
+    pub period: u64,
     /// The position of the next envelope in its period.
-    pub(super) position: u64,
+    pub position: u64,
 }
 
 impl PeriodicLoss {
@@ -55,22 +55,22 @@ impl PeriodicLoss {
 
 /// A low bandwidth for a while.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Congestion {
-    pub(super) bytes_per_second: u64,
+pub struct Congestion {
+    pub bytes_per_second: u64,
     /// The end is known in advance, so that the bytes that still wait then leave at the usual rate.
-    pub(super) until: u64,
+    pub until: u64,
 }
 
 /// Transports that keep their envelopes for a paused member, and afterwards deliver them in turn.
 ///
 /// A transport with one HTTP request for each envelope behaves like this.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PauseQueues {
+pub struct PauseQueues {
     /// The number of envelopes that wait in each lane. Further envelopes are dropped.
-    pub(super) capacity: usize,
+    pub capacity: usize,
     /// The time that each envelope takes after the pause.
-    pub(super) round_trip: Duration,
-    pub(super) paused_until: u64,
+    pub round_trip: Duration,
+    pub paused_until: u64,
 }
 
 /// The bytes that a sender's transport holds, because the link to one receiver is busy.
@@ -88,7 +88,7 @@ struct QueuedMessage {
 
 /// What happens to an envelope. The durations are the delays until its copies arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Delivery {
+pub enum Delivery {
     Lost,
     Once(Duration),
     Twice(Duration, Duration),
@@ -109,7 +109,7 @@ impl Delivery {
 
 /// All links and their faults. Members are identified by their positions.
 #[derive(Debug)]
-pub(super) struct Network {
+pub struct Network {
     members: usize,
     links: Vec<Link>,
     /// The bandwidth limits in bytes per second, indexed by the position of the member or client.
@@ -118,13 +118,13 @@ pub(super) struct Network {
     /// The queue of each (sender, receiver) pair with limited bandwidth.
     queues: BTreeMap<(usize, usize), SendQueue>,
     /// The largest size that any of the `queues` has had.
-    pub(super) peak_queue_bytes: u64,
+    pub peak_queue_bytes: u64,
     /// The queues for the members that are or were paused, by their positions.
     pause_queues: BTreeMap<usize, PauseQueues>,
     /// When the envelopes in these queues leave, for each sender, receiver and lane.
     turns: BTreeMap<(usize, usize, Lane), VecDeque<u64>>,
     /// The size of the bulk envelopes that were passed to the transports for each member.
-    pub(super) bulk_bytes: BTreeMap<usize, u64>,
+    pub bulk_bytes: BTreeMap<usize, u64>,
     /// The size of the largest envelope that a member's links pass, by the position of the member.
     size_limits: BTreeMap<usize, usize>,
     delay: Range<Duration>,
@@ -139,16 +139,16 @@ pub(super) struct Network {
     /// only if the count is unchanged, because otherwise `heal` has already restored them.
     heal_count: u64,
     /// The envelopes that wait on held links, oldest first.
-    pub(super) held: Vec<HeldEnvelope>,
+    pub held: Vec<HeldEnvelope>,
     /// Whether hellos and progress reports wait on held links like other envelopes.
     ///
     /// If true, a held link also loses probes and their answers. If false, hellos, progress
     /// reports, probes and answers all pass a held link without waiting.
-    pub(super) holds_hellos: bool,
+    pub holds_hellos: bool,
 }
 
 impl Network {
-    pub(super) fn new(members: usize, faults: &Faults, rng: SimRng) -> Self {
+    pub fn new(members: usize, faults: &Faults, rng: SimRng) -> Self {
         let mut network = Self {
             members,
             links: vec![Link::default(); members * members],
@@ -184,7 +184,7 @@ impl Network {
     }
 
     /// Decides at random what happens to the next message from one member to another.
-    pub(super) fn draw_delivery(&mut self, from: usize, to: usize) -> Delivery {
+    pub fn draw_delivery(&mut self, from: usize, to: usize) -> Delivery {
         let link = self.links.get(from * self.members + to).copied().unwrap_or_default();
         let periodic_loss = self.link(from, to).and_then(|link| link.periodic_loss.as_mut());
         let is_due = periodic_loss.is_some_and(PeriodicLoss::count_envelope);
@@ -207,11 +207,11 @@ impl Network {
         self.bandwidths.insert(position, bytes_per_second);
     }
 
-    pub(super) fn congest(&mut self, position: usize, congestion: Congestion) {
+    pub fn congest(&mut self, position: usize, congestion: Congestion) {
         self.congestions.insert(position, congestion);
     }
 
-    pub(super) fn queue_during_pause(&mut self, position: usize, queues: PauseQueues) {
+    pub fn queue_during_pause(&mut self, position: usize, queues: PauseQueues) {
         self.pause_queues.insert(position, queues);
     }
 
@@ -236,7 +236,7 @@ impl Network {
     }
 
     /// Returns whether the link between two members passes an envelope of this size.
-    pub(super) fn passes(&self, from: usize, to: usize, bytes: usize) -> bool {
+    pub fn passes(&self, from: usize, to: usize, bytes: usize) -> bool {
         [from, to].iter().filter_map(|end| self.size_limits.get(end)).all(|limit| bytes <= *limit)
     }
 
@@ -289,38 +289,38 @@ impl Network {
         self.links.get_mut(from * self.members + to)
     }
 
-    pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
+    pub fn is_cut(&self, from: usize, to: usize) -> bool {
         self.links.get(from * self.members + to).is_some_and(|link| link.cuts > 0)
     }
 
     /// Cuts the link from one member to another. Each cut needs its own call of
     /// [`restore`](Self::restore).
-    pub(super) fn cut(&mut self, from: usize, to: usize) {
+    pub fn cut(&mut self, from: usize, to: usize) {
         if let Some(link) = self.link(from, to) {
             link.cuts += 1;
         }
     }
 
-    pub(super) fn restore(&mut self, from: usize, to: usize) {
+    pub fn restore(&mut self, from: usize, to: usize) {
         if let Some(link) = self.link(from, to) {
             link.cuts = link.cuts.saturating_sub(1);
         }
     }
 
-    pub(super) fn slow(&mut self, from: usize, to: usize, by: Duration) {
+    pub fn slow(&mut self, from: usize, to: usize, by: Duration) {
         if let Some(link) = self.link(from, to) {
             link.slow = by;
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn lose(&mut self, from: usize, to: usize, per_million: u32) {
+    #[cfg(feature = "selftest")]
+    pub fn lose(&mut self, from: usize, to: usize, per_million: u32) {
         if let Some(link) = self.link(from, to) {
             link.loss = per_million;
         }
     }
 
-    pub(super) fn lose_periodically(&mut self, from: usize, to: usize, loss: Option<PeriodicLoss>) {
+    pub fn lose_periodically(&mut self, from: usize, to: usize, loss: Option<PeriodicLoss>) {
         if let Some(link) = self.link(from, to) {
             link.periodic_loss = loss;
         }
@@ -328,14 +328,14 @@ impl Network {
 
     /// Sets whether new envelopes from one member to another wait until a test delivers them.
     #[cfg(feature = "selftest")]
-    pub(super) fn hold(&mut self, from: usize, to: usize, held: bool) {
+    pub fn hold(&mut self, from: usize, to: usize, held: bool) {
         if let Some(link) = self.link(from, to) {
             link.held = held;
         }
     }
 
     /// Removes all cuts, losses, additional delays and limits of links. Held links stay held.
-    pub(super) fn heal(&mut self) {
+    pub fn heal(&mut self) {
         self.heal_count += 1;
         self.bandwidths.clear();
         self.congestions.clear();
@@ -377,51 +377,4 @@ pub(super) fn named_cluster(envelope: &[u8]) -> ClusterId {
 fn number_at(envelope: &[u8], offset: usize) -> u64 {
     let bytes = envelope.get(offset..).and_then(<[u8]>::first_chunk);
     bytes.copied().map_or(0, u64::from_le_bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::rng::Seed;
-
-    #[test]
-    fn a_cut_is_one_way_and_is_counted() {
-        let mut network = Network::new(3, &Faults::none(), SimRng::new(Seed::new(1)));
-        network.cut(0, 1);
-        network.cut(0, 1);
-        assert_eq!(network.draw_delivery(0, 1), Delivery::Lost);
-        assert_ne!(network.draw_delivery(1, 0), Delivery::Lost);
-        network.restore(0, 1);
-        assert_eq!(network.draw_delivery(0, 1), Delivery::Lost, "the link was cut twice");
-        network.restore(0, 1);
-        assert_ne!(network.draw_delivery(0, 1), Delivery::Lost);
-        network.cut(2, 1);
-        network.heal();
-        assert_ne!(network.draw_delivery(2, 1), Delivery::Lost);
-    }
-
-    #[test]
-    fn the_loss_of_a_link_is_one_way_and_heals() {
-        let mut network = Network::new(2, &Faults::none(), SimRng::new(Seed::new(1)));
-        let count_lost = |network: &mut Network, from, to| {
-            (0..1_000).filter(|_| network.draw_delivery(from, to) == Delivery::Lost).count()
-        };
-        network.lose(0, 1, 300_000);
-        assert!((240..360).contains(&count_lost(&mut network, 0, 1)));
-        assert_eq!(count_lost(&mut network, 1, 0), 0);
-        network.heal();
-        assert_eq!(count_lost(&mut network, 0, 1), 0);
-    }
-
-    #[test]
-    fn loss_and_duplicates_have_the_configured_rates() {
-        let faults = Faults::none().loss(500_000).duplicates(500_000);
-        let mut network = Network::new(2, &faults, SimRng::new(Seed::new(1)));
-        let deliveries: Vec<Delivery> = (0..1_000).map(|_| network.draw_delivery(0, 1)).collect();
-        let lost = deliveries.iter().filter(|delivery| **delivery == Delivery::Lost).count();
-        let twice =
-            deliveries.iter().filter(|delivery| matches!(delivery, Delivery::Twice(..))).count();
-        assert!((400..600).contains(&lost), "{lost}");
-        assert!((180..320).contains(&twice), "{twice}");
-    }
 }

@@ -22,34 +22,34 @@ use quorate::{Config, Error, ErrorKind, Format, Index, Lane, NodeId, Result};
 pub(super) const SEED_NAME: &str = "cluster";
 
 /// The extension of history files.
-pub(super) const HISTORY: &str = "history";
+pub const HISTORY: &str = "history";
 
 /// A member and its machine. All times are simulated times in nanoseconds.
-pub(crate) struct SimNode {
+pub struct SimNode {
     /// The id by which the checkers identify the machine.
     ///
     /// If the builder creates an already bootstrapped cluster, this is also the id of the machine's
     /// first member.
     pub(super) id: NodeId,
     /// The id of the member that runs on this machine, or that ran on it last.
-    pub(super) member: NodeId,
-    pub(super) name: String,
+    pub member: NodeId,
+    pub name: String,
     /// Whether the machine belongs to a copy of the cluster. The checkers, the seeds and the random
     /// faults know only the original.
-    pub(super) is_copy: bool,
+    pub is_copy: bool,
     /// The addresses at which the machine receives envelopes.
-    pub(super) addresses: Vec<String>,
+    pub addresses: Vec<String>,
     /// The member's configuration. Change it only through [`set_config`](Self::set_config), which
     /// keeps `settings` in sync.
-    pub(super) config: Config,
+    pub config: Config,
     pub(super) settings: Settings,
-    pub(super) disk: MemoryDisk,
-    pub(super) clock: LocalClock,
+    pub disk: MemoryDisk,
+    pub clock: LocalClock,
     /// A counter that increases whenever the process starts or ends.
     ///
     /// The simulation ignores events that were scheduled in an earlier generation.
     pub(super) generation: u64,
-    pub(super) state: ProcessState,
+    pub state: ProcessState,
     /// The time of the next event loop iteration, if one is scheduled.
     pub(super) iteration_at: Option<u64>,
     /// The time at which the member must run again even if it receives no input.
@@ -62,25 +62,25 @@ pub(crate) struct SimNode {
     /// The time at which the pause of the process ends.
     pub(super) paused_until: u64,
     /// The time at which the stall of the disk ends.
-    pub(super) stalled_until: u64,
+    pub stalled_until: u64,
     /// The additional time that each log write, snapshot job and read of values takes.
-    pub(super) disk_delay: Duration,
+    pub disk_delay: Duration,
     /// Whether the disk was corrupted deliberately. The member may then heal, or refuse to open.
     pub(super) is_corrupt: bool,
     /// Whether disk errors were injected. The member may then halt, or fail to open several times.
-    pub(super) has_io_faults: bool,
+    pub has_io_faults: bool,
     /// Whether reads of values may fail, because a disk of this machine was once corrupt, failed a
     /// read, or had its files set aside.
-    pub(super) may_fail_reads: bool,
+    pub may_fail_reads: bool,
     /// The time until which all reads of values fail, although the disk still has them.
     pub(super) unreadable_until: u64,
     /// The most recent error with which the installed release stopped because it does not support a
     /// format.
-    pub(super) format_error: Option<String>,
+    pub format_error: Option<String>,
 }
 
 /// The state of a member's process.
-pub(super) enum ProcessState {
+pub enum ProcessState {
     /// The process does not run, and can be started.
     Down,
     Up(Box<RunningProcess>),
@@ -93,18 +93,18 @@ pub(super) enum ProcessState {
 }
 
 /// The running process of a member.
-pub(super) struct RunningProcess {
+pub struct RunningProcess {
     pub(super) backend: Arc<SimBackend>,
     /// The server for clients. It is created when the first client connects.
     pub(super) server: Option<ClientServer>,
-    pub(super) driver: Driver,
-    pub(super) log: LogStorage,
+    pub driver: Driver,
+    pub log: LogStorage,
     pub(super) worker: SnapshotWorker,
     /// The duration after which a log write is reported as too slow.
     pub(super) slow_disk_timeout: Duration,
-    pub(super) queues: OutputQueues,
+    pub queues: OutputQueues,
     /// The batch that the disk is writing.
-    pub(super) writing: Option<Vec<LogWrite>>,
+    pub writing: Option<Vec<LogWrite>>,
     /// The time at which the disk received the batch in `writing`.
     pub(super) writing_since: u64,
     /// Whether the core has been told that the current write takes too long.
@@ -116,7 +116,7 @@ pub(super) struct RunningProcess {
     /// The time at which to check a full disk for free space again.
     pub(super) space_check_at: u64,
     /// Whether a snapshot job is running.
-    pub(super) is_job_running: bool,
+    pub is_job_running: bool,
     /// Whether the test has called `bootstrap` on this process.
     pub(super) may_bootstrap: bool,
     /// Whether a job has just created the data directory of a new member.
@@ -128,13 +128,13 @@ pub(super) struct RunningProcess {
 
 /// The output of the event loop that is still to be processed.
 #[derive(Default)]
-pub(super) struct OutputQueues {
+pub struct OutputQueues {
     pub(super) writes: Vec<LogWrite>,
     /// The index up to which the log may release its entries.
     pub(super) release: Option<Index>,
-    pub(super) jobs: VecDeque<Output>,
+    pub jobs: VecDeque<Output>,
     /// The pending reads of values from the disk. They may complete in any order.
-    pub(super) value_reads: Vec<Output>,
+    pub value_reads: Vec<Output>,
     /// The number of reads in `value_reads` whose completion is not scheduled yet.
     pub(super) new_value_reads: usize,
     /// The positions of the values that a read has failed to load.
@@ -142,7 +142,7 @@ pub(super) struct OutputQueues {
     pub(super) sends: Vec<OutgoingEnvelope>,
     pub(super) searches: Vec<OutgoingSearch>,
     /// The addresses of the other members, as a transport knows them.
-    pub(super) peers: BTreeMap<NodeId, Arc<str>>,
+    pub peers: BTreeMap<NodeId, Arc<str>>,
 }
 
 /// An envelope, with the address of its receiver.
@@ -226,7 +226,7 @@ impl SimNode {
         matches!(self.state, ProcessState::Down)
     }
 
-    pub(super) fn is_retired(&self) -> bool {
+    pub fn is_retired(&self) -> bool {
         matches!(self.state, ProcessState::Retired(_))
     }
 
@@ -242,14 +242,14 @@ impl SimNode {
         self.alarm = None;
     }
 
-    pub(super) fn running(&self) -> Option<&RunningProcess> {
+    pub fn running(&self) -> Option<&RunningProcess> {
         match &self.state {
             ProcessState::Up(running) => Some(running),
             _ => None,
         }
     }
 
-    pub(super) fn running_mut(&mut self) -> Option<&mut RunningProcess> {
+    pub fn running_mut(&mut self) -> Option<&mut RunningProcess> {
         match &mut self.state {
             ProcessState::Up(running) => Some(running),
             _ => None,
@@ -269,7 +269,7 @@ impl SimNode {
     }
 
     /// Returns the plan of the new member, if the running job is creating a member.
-    pub(super) fn running_plan(&self) -> Option<&MemberPlan> {
+    pub fn running_plan(&self) -> Option<&MemberPlan> {
         match self.running().filter(|running| running.is_job_running)?.queues.jobs.front()? {
             Output::CreateMember(plan) => Some(plan),
             _ => None,
@@ -277,7 +277,7 @@ impl SimNode {
     }
 
     /// Returns the paths of the files in the member's snapshot directory with this extension.
-    pub(super) fn files(&self, extension: &str) -> Vec<PathBuf> {
+    pub fn files(&self, extension: &str) -> Vec<PathBuf> {
         let dir = self.settings.data_dir.join("snap");
         let mut paths = self.disk.paths();
         paths.retain(|path| {
@@ -287,7 +287,7 @@ impl SimNode {
     }
 
     /// Returns the format in the header of a file, or `None` if the file has no such header.
-    pub(super) fn file_format(&self, path: &Path) -> Option<Format> {
+    pub fn file_format(&self, path: &Path) -> Option<Format> {
         let read = |bytes: &[u8]| match *bytes.strip_prefix(b"QUOR")?.get(4..8)? {
             [number, 0, 0, 0] => Format::new(number),
             _ => None,
@@ -295,14 +295,14 @@ impl SimNode {
         self.disk.look(path, read).ok().flatten()
     }
 
-    pub(super) fn core(&self) -> Option<&Core> {
+    pub fn core(&self) -> Option<&Core> {
         self.running().map(|running| &running.driver.core)
     }
 }
 
 impl OutputQueues {
     /// Queues an output of the event loop.
-    pub(super) fn execute(&mut self, output: Output) -> Result<()> {
+    pub fn execute(&mut self, output: Output) -> Result<()> {
         match output {
             Output::Send { to, lane, envelope } => {
                 if let Some(address) = self.peers.get(&to) {
@@ -335,10 +335,10 @@ impl OutputQueues {
     }
 }
 
-#[cfg(test)]
+#[cfg(feature = "selftest")]
 impl SimNode {
     /// Returns the output queues of a process that must be running.
-    pub(super) fn queues_mut(&mut self) -> &mut OutputQueues {
+    pub fn queues_mut(&mut self) -> &mut OutputQueues {
         &mut self.running_mut().expect("the process runs").queues
     }
 }

@@ -15,8 +15,8 @@
 mod holder_checks;
 mod operator;
 mod run;
-pub(crate) mod watch_checks;
-pub(crate) mod workload;
+pub mod watch_checks;
+pub mod workload;
 
 pub use self::run::{Report, Run};
 pub use crate::coverage::RarePath;

@@ -20,9 +20,9 @@ use quorate::internals::{Instant, QueueSummary};
 /// locked. Either action may call a handle, which would lock the world again and deadlock. Only
 /// response callbacks may run while the world is locked.
 /// [`SimBackend`](crate::backend::SimBackend) relies on this invariant.
-pub(super) struct Simulation {
-    pub(super) world: Mutex<World>,
-    pub(super) tasks: Tasks,
+pub struct Simulation {
+    pub world: Mutex<World>,
+    pub tasks: Tasks,
     /// The internal tasks that run clients and move the bytes of their links (`transport.rs`).
     /// Users do not see these tasks, and `Cluster::settle` does not end them.
     pub(super) background: Tasks,
@@ -53,7 +53,7 @@ impl Simulation {
     /// Polls a task, or processes the next event.
     ///
     /// Returns false if nothing is left to run, the simulation has failed, or the caller is a task.
-    pub(super) fn step(&self) -> bool {
+    pub fn step(&self) -> bool {
         self.run_unless_nested(|| {
             if self.world.lock().cx.has_failed() {
                 return false;

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use slab::Slab;
 
 /// All tasks that have not ended. The metadata of a task is its key in `live`.
-pub(super) struct Tasks {
+pub struct Tasks {
     live: Mutex<Slab<Task<(), usize>>>,
     wake: Sender<Runnable<usize>>,
     /// The queue of tasks to poll.
@@ -58,7 +58,7 @@ impl Tasks {
     }
 
     /// Drops all tasks. The tasks that their destructors spawn remain.
-    pub(super) fn clear(&self) {
+    pub fn clear(&self) {
         // Cancelling a task queues it, and taking it from the queue drops its future.
         self.live.lock().clear();
         let cancelled = Vec::from_iter(self.woken.try_iter());

@@ -17,7 +17,7 @@ const MAX_RECENT_EVENTS: usize = 256;
 
 /// An event. Members are identified by their positions.
 #[derive(Clone, Debug)]
-pub(super) enum TraceEvent {
+pub enum TraceEvent {
     /// An envelope is sent. `arrives` is the time of its arrival, or `None` if it is lost.
     Sent {
         from: usize,
@@ -95,7 +95,7 @@ pub(super) enum TraceEvent {
 
 /// The event log of a simulation.
 #[derive(Debug)]
-pub(super) struct Trace {
+pub struct Trace {
     /// The members by position.
     members: Vec<TracedMember>,
     /// The most recent events with their times, oldest first.
@@ -129,13 +129,13 @@ impl Trace {
 
     /// Keeps the text of all events from now on.
     #[cfg(feature = "selftest")]
-    pub(super) fn keep_all(&mut self) {
+    pub fn keep_all(&mut self) {
         self.lines.get_or_insert_with(Vec::new);
     }
 
     /// Returns the text of the events since the last call.
     #[cfg(feature = "selftest")]
-    pub(super) fn take_lines(&mut self) -> Vec<String> {
+    pub fn take_lines(&mut self) -> Vec<String> {
         self.lines.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
@@ -166,7 +166,7 @@ impl Trace {
     }
 
     #[cfg(feature = "selftest")]
-    pub(super) fn count(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.count
     }
 
@@ -198,22 +198,22 @@ impl Trace {
     }
 
     /// Returns the events after the first `count`, except those that were already discarded.
-    #[cfg(test)]
-    pub(super) fn after(&self, count: u64) -> impl Iterator<Item = &TraceEvent> {
+    #[cfg(feature = "selftest")]
+    pub fn after(&self, count: u64) -> impl Iterator<Item = &TraceEvent> {
         let new = usize::try_from(self.count - count).unwrap_or(usize::MAX);
         self.last.iter().skip(self.last.len().saturating_sub(new)).map(|(_, event)| event)
     }
 
     /// Returns the text of an event without its time.
-    #[cfg(test)]
-    pub(super) fn text(&self, event: &TraceEvent) -> String {
+    #[cfg(feature = "selftest")]
+    pub fn text(&self, event: &TraceEvent) -> String {
         let line = TraceLine { names: MemberNames(&self.members), at: 0, event }.to_string();
         line.trim_start().split_once(' ').map(|(_, text)| text.to_owned()).unwrap_or_default()
     }
 
     /// Returns the contents of an envelope as text.
-    #[cfg(test)]
-    pub(super) fn envelope_text(&self, to: usize, envelope: &Bytes) -> String {
+    #[cfg(feature = "selftest")]
+    pub fn envelope_text(&self, to: usize, envelope: &Bytes) -> String {
         MemberNames(&self.members).envelope(to, envelope)
     }
 

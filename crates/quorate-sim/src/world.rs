@@ -37,7 +37,7 @@ pub(crate) mod connections;
 mod context;
 mod delivery;
 mod disk_faults;
-pub(crate) mod events;
+pub mod events;
 mod fault_injection;
 mod fault_state;
 mod jobs;
@@ -46,9 +46,9 @@ mod log_writes;
 pub(crate) mod machines;
 mod open;
 mod routing;
-pub(crate) mod stop;
+pub mod stop;
 #[cfg(feature = "selftest")]
-pub(crate) mod stranger;
+pub mod stranger;
 mod value_reads;
 
 use std::mem::take;
@@ -89,17 +89,17 @@ const GC_STEP_RECORDS: usize = 4;
 const GC_STEP_INTERVAL: Range<Duration> = Duration::from_micros(100)..Duration::from_millis(5);
 
 /// The state of a simulation. See the module documentation.
-pub(super) struct World {
-    pub(super) cx: Context,
-    pub(super) machines: Machines,
-    pub(super) clients: Clients,
-    pub(super) connections: Connections,
-    pub(super) network: Network,
-    pub(super) checkers: Checkers,
+pub struct World {
+    pub cx: Context,
+    pub machines: Machines,
+    pub clients: Clients,
+    pub connections: Connections,
+    pub network: Network,
+    pub checkers: Checkers,
     pub(super) faults: FaultState,
     /// The attacker, if there is one.
     #[cfg(feature = "selftest")]
-    pub(super) stranger: Option<stranger::Stranger>,
+    pub stranger: Option<stranger::Stranger>,
     pub(super) settings: ProcessSettings,
     /// The simulation that owns this world. Handles use it to run the simulation. The builder sets
     /// this field.
@@ -291,14 +291,14 @@ impl World {
     }
 
     /// Runs the oldest snapshot job of a member now. The member halts if the job fails.
-    pub(super) fn run_snapshot_job(&mut self, position: usize) {
+    pub fn run_snapshot_job(&mut self, position: usize) {
         if let Err(error) = self.jobs().run_oldest(position) {
             self.stopper().halt(position, error);
         }
     }
 
     /// Schedules an event loop iteration. See [`Machines::schedule_iteration`].
-    pub(super) fn schedule_iteration(&mut self, position: usize) {
+    pub fn schedule_iteration(&mut self, position: usize) {
         self.machines.schedule_iteration(&mut self.cx, position);
     }
 
@@ -339,7 +339,7 @@ impl World {
     }
 
     /// Records that the disk of a member was corrupted on purpose, and notifies the checkers.
-    pub(super) fn notify_corrupt(&mut self, position: usize) {
+    pub fn notify_corrupt(&mut self, position: usize) {
         self.checkers.on_disk_corrupt(&mut self.machines[position]);
     }
 
@@ -367,7 +367,7 @@ impl World {
     }
 
     /// Returns whether no process is down, paused or stalled, and the members have converged.
-    pub(super) fn is_settled(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         !self.machines.is_any_down() && self.is_unblocked() && self.machines.have_converged()
     }
 
@@ -379,7 +379,7 @@ impl World {
         OpenHandler { cx, machines, clients, checkers, faults, settings, runtime, wakeups }
     }
 
-    pub(super) fn stopper(&mut self) -> StopHandler<'_> {
+    pub fn stopper(&mut self) -> StopHandler<'_> {
         let Self { cx, machines, clients, connections, network, checkers, faults, .. } = self;
         StopHandler { cx, machines, clients, connections, network, checkers, faults }
     }
@@ -411,7 +411,7 @@ impl World {
         }
     }
 
-    pub(super) fn deliveries(&mut self) -> DeliveryHandler<'_> {
+    pub fn deliveries(&mut self) -> DeliveryHandler<'_> {
         let Self { cx, machines, .. } = self;
         DeliveryHandler { cx, machines }
     }
@@ -421,7 +421,7 @@ impl World {
         ConnectionHandler { cx, connections, network, faults }
     }
 
-    pub(super) fn checks(&mut self) -> CheckHandler<'_> {
+    pub fn checks(&mut self) -> CheckHandler<'_> {
         let Self { cx, machines, clients, checkers, .. } = self;
         CheckHandler { cx, machines, clients, checkers }
     }

@@ -82,8 +82,8 @@ pub mod schedules;
 #[cfg(feature = "selftest")]
 pub(crate) mod shards;
 mod state;
-mod term_log;
-mod vote;
+pub mod term_log;
+pub mod vote;
 pub mod voters;
 #[cfg(feature = "selftest")]
 pub mod watch;

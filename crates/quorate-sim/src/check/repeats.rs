@@ -1,5 +1,5 @@
 //! Checks that a leader repeats no burst of entries, whatever the transport does (LIN-41).
-//! `scenarios/recovery.rs` limits the total bytes of a whole catch-up.
+//! `tests/simulator/scenarios/recovery.rs` limits the total bytes of a whole catch-up.
 //!
 //! The checker divides the appends to each follower into periods of one tick. In each period, it
 //! compares the bytes of the distinct entries with the bytes of their further copies. It ignores

@@ -10,10 +10,10 @@ use quorate::{Index, NodeId, Term};
 /// The terms of the entries of a log. Entries with the same index and term are the same entry,
 /// which [`EntryRegistry`] verifies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct TermLog {
+pub struct TermLog {
     /// The position of the entry before the first one.
-    base: LogPosition,
-    terms: VecDeque<Term>,
+    pub base: LogPosition,
+    pub terms: VecDeque<Term>,
 }
 
 impl TermLog {
@@ -31,7 +31,7 @@ impl TermLog {
         self.base
     }
 
-    pub(super) fn last(&self) -> LogPosition {
+    pub fn last(&self) -> LogPosition {
         let index = self.base.index.get().saturating_add(self.terms.len() as u64);
         let term = self.terms.back().copied().unwrap_or(self.base.term);
         LogPosition { index: Index::new(index), term }
@@ -45,7 +45,7 @@ impl TermLog {
     }
 
     /// Returns whether an entry is in the log, or is covered by the snapshot before the log.
-    pub(super) fn contains(&self, LogPosition { index, term }: LogPosition) -> bool {
+    pub fn contains(&self, LogPosition { index, term }: LogPosition) -> bool {
         index < self.base.index || self.term(index) == Some(term)
     }
 
@@ -53,7 +53,7 @@ impl TermLog {
     ///
     /// Returns false and changes nothing if the entry would leave a gap or is covered by a
     /// snapshot.
-    pub(super) fn put(&mut self, LogPosition { index, term }: LogPosition) -> bool {
+    pub fn put(&mut self, LogPosition { index, term }: LogPosition) -> bool {
         let Some(at) = index.get().checked_sub(self.base.index.next().get()) else { return false };
         let at = usize::try_from(at).unwrap_or(usize::MAX);
         if at > self.terms.len() {
@@ -66,7 +66,7 @@ impl TermLog {
 
     /// Replaces everything up to `base` by a snapshot. Later entries remain only if the log
     /// contains the entry at `base`.
-    pub(super) fn start_after(&mut self, base: LogPosition) {
+    pub fn start_after(&mut self, base: LogPosition) {
         if self.term(base.index) != Some(base.term) {
             self.terms.clear();
         }
@@ -93,7 +93,7 @@ impl TermLog {
     }
 
     /// Returns the highest index up to `upto` at which both logs have the same entry.
-    pub(super) fn last_common_index(&self, other: &Self, upto: Index) -> Option<Index> {
+    pub fn last_common_index(&self, other: &Self, upto: Index) -> Option<Index> {
         let mut at = upto.min(self.last().index).min(other.last().index);
         while at >= self.base.index && at >= other.base.index {
             if self.term(at) == other.term(at) {
@@ -171,44 +171,5 @@ impl EntryRegistry {
         }
         old.before = old.before.or(before);
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(index: u64, term: u64) -> LogPosition {
-        LogPosition { index: Index::new(index), term: Term::new(term) }
-    }
-
-    fn term_log(index: u64, term: u64, terms: &[u64]) -> TermLog {
-        let terms = terms.iter().copied().map(Term::new).collect();
-        TermLog { base: at(index, term), terms }
-    }
-
-    #[test]
-    fn entries_are_overwritten_at_the_end_and_compacted_at_the_front() {
-        let mut log = term_log(4, 1, &[1, 2, 2]);
-        assert_eq!(log.last(), at(7, 2));
-        assert!(!log.put(at(9, 2)) && !log.put(at(4, 2)), "a gap, and a compacted entry");
-        assert!(log.put(at(6, 3)));
-        assert_eq!(log, term_log(4, 1, &[1, 3]));
-        assert!(log.contains(at(3, 9)) && log.contains(at(4, 1)) && log.contains(at(6, 3)));
-        assert!(!log.contains(at(6, 2)) && !log.contains(at(7, 3)));
-        log.start_after(at(5, 1));
-        assert_eq!(log, term_log(5, 1, &[3]));
-        log.start_after(at(6, 4));
-        assert_eq!(log, term_log(6, 4, &[]), "the snapshot has another entry at index 6");
-        log.start_after(at(9, 5));
-        assert_eq!(log.last(), at(9, 5));
-    }
-
-    #[test]
-    fn two_logs_agree_up_to_their_first_difference() {
-        let one = term_log(1, 1, &[1, 2, 2, 2]);
-        let other = term_log(2, 1, &[2, 3, 3]);
-        let agree = |upto| one.last_common_index(&other, Index::new(upto)).map(Index::get);
-        assert_eq!((agree(9), agree(2), agree(1)), (Some(3), Some(2), None));
     }
 }

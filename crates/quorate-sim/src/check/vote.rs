@@ -7,10 +7,10 @@ use quorate::{NodeId, Term};
 
 /// A term, and the vote of a member in this term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct TermAndVote {
-    pub(super) term: Term,
+pub struct TermAndVote {
+    pub term: Term,
     /// `NodeId(0)` if the member has not voted in this term.
-    pub(super) vote: NodeId,
+    pub vote: NodeId,
 }
 
 impl TermAndVote {
@@ -27,7 +27,7 @@ impl TermAndVote {
     /// Returns an error message if the change from `before` to `self` is illegal.
     ///
     /// A member never lowers its term, and never changes its vote within a term.
-    pub(super) fn violation_of(self, before: Self) -> Option<String> {
+    pub fn violation_of(self, before: Self) -> Option<String> {
         let no_vote = NodeId::default();
         if self.term < before.term {
             return Some(format!("its term decreased from {} to {}", before.term, self.term));
@@ -48,25 +48,5 @@ impl fmt::Display for TermAndVote {
             0 => write!(f, "no vote in term {}", self.term),
             vote => write!(f, "a vote for {vote} in term {}", self.term),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_votes_once_per_term() {
-        let vote_state =
-            |term, vote| TermAndVote { term: Term::new(term), vote: NodeId::new(vote) };
-        let before = vote_state(4, 2);
-        for valid in [vote_state(4, 2), vote_state(5, 0), vote_state(5, 3), vote_state(9, 2)] {
-            assert_eq!(valid.violation_of(before), None);
-        }
-        assert_eq!(vote_state(4, 2).violation_of(vote_state(4, 0)), None, "it had not voted yet");
-        let violation = |vote_state: TermAndVote| vote_state.violation_of(before).unwrap();
-        assert_eq!(violation(vote_state(3, 2)), "its term decreased from 4 to 3");
-        assert_eq!(violation(vote_state(4, 3)), "in term 4 it voted for 2 and then for 3");
-        assert_eq!(violation(vote_state(4, 0)), "in term 4 it voted for 2 and then for no member");
     }
 }

@@ -24,7 +24,7 @@ const DEFAULT_MEMBERS: usize = 3;
 const MAX_MEMBERS: usize = 16;
 
 /// The log index of the initial state, if the builder creates an already bootstrapped cluster.
-pub(crate) const GENESIS_INDEX: u64 = 2;
+pub const GENESIS_INDEX: u64 = 2;
 
 /// Builds a simulated [`Cluster`].
 ///
@@ -140,7 +140,8 @@ impl Builder {
     ///
     /// With a low limit, even small commands need several entries.
     #[cfg(feature = "selftest")]
-    pub(crate) fn max_changes(mut self, count: usize) -> Self {
+    #[doc(hidden)]
+    pub fn max_changes(mut self, count: usize) -> Self {
         self.limits.max_changes = count;
         self
     }
@@ -148,7 +149,8 @@ impl Builder {
     /// Lowers the maximum number of origins (senders of writes) that the cluster tracks, so that
     /// even a few clients evict each other's origins.
     #[cfg(feature = "selftest")]
-    pub(crate) fn max_origins(mut self, count: usize) -> Self {
+    #[doc(hidden)]
+    pub fn max_origins(mut self, count: usize) -> Self {
         self.limits.max_origins = count;
         self
     }

@@ -182,11 +182,8 @@ impl Cluster {
     }
 
     /// Calls `with` on the machine of a member, while the world is locked.
-    pub(crate) fn with_machine<T>(
-        &self,
-        member: &str,
-        with: impl FnOnce(&mut SimNode) -> T,
-    ) -> Result<T> {
+    #[doc(hidden)]
+    pub fn with_machine<T>(&self, member: &str, with: impl FnOnce(&mut SimNode) -> T) -> Result<T> {
         let position = self.position(member)?;
         Ok(with(&mut self.shared.world.lock().machines[position]))
     }

@@ -7,9 +7,9 @@ use crate::faults::Fault;
 
 /// How often each fault occurred and each rare path was reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CoverageCounts {
+pub struct CoverageCounts {
     pub(crate) faults: BTreeMap<Fault, u64>,
-    pub(crate) paths: BTreeMap<RarePath, u64>,
+    pub paths: BTreeMap<RarePath, u64>,
 }
 
 impl CoverageCounts {

@@ -8,9 +8,9 @@ use quorate::NodeId;
 use quorate::internals::WalStats;
 
 /// Ignores all observations.
-#[derive(Default)]
+#[derive(Debug, Default)]
 #[non_exhaustive]
-pub(crate) struct Coverage;
+pub struct Coverage;
 
 #[expect(clippy::unused_self, reason = "the methods have the signatures of the real coverage")]
 impl Coverage {

@@ -20,8 +20,8 @@ use quorate::{Index, NodeId, Term};
 ///
 /// Members are identified by their position in the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Coverage {
-    pub(crate) counts: CoverageCounts,
+pub struct Coverage {
+    pub counts: CoverageCounts,
     members: Vec<ObservedMember>,
     /// The candidates of each term that has no leader yet, with one bit for each member.
     candidates_by_term: BTreeMap<Term, u64>,

@@ -443,7 +443,8 @@ impl Cluster {
     }
 
     /// Returns each lease with its remaining TTL, according to the leader.
-    pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
+    #[doc(hidden)]
+    pub fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
         let Some(leader) = world.machines.newest_leader().and_then(SimNode::core) else {
             return Vec::new();
@@ -469,7 +470,8 @@ impl Cluster {
     }
 
     /// Returns the number of snapshots that a member has installed since it was opened.
-    pub(crate) fn installed_snapshots(&self, name: &str) -> u64 {
+    #[doc(hidden)]
+    pub fn installed_snapshots(&self, name: &str) -> u64 {
         let world = self.shared.world.lock();
         let node = world.machines.iter().find(|node| node.name == name);
         node.and_then(SimNode::core)
@@ -477,7 +479,8 @@ impl Cluster {
     }
 
     /// Returns the name of a running member that still has this lease.
-    pub(crate) fn member_with_lease(&self, lease: LeaseId) -> Option<String> {
+    #[doc(hidden)]
+    pub fn member_with_lease(&self, lease: LeaseId) -> Option<String> {
         let world = self.shared.world.lock();
         let has_lease = |node: &&SimNode| {
             node.core().is_some_and(|core| core.machine().leases().get(lease).is_some())

@@ -18,7 +18,7 @@ use quorate::{ErrorKind, KeyRange, KeyValue, NodeId, Revision};
 
 /// The records of all watchers of a cluster. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct WatchChecks {
+pub struct WatchChecks {
     state: Arc<Mutex<WatchRecords>>,
     pub(crate) replay: SharedReplay,
     max_pinned: u64,
@@ -35,7 +35,7 @@ pub(crate) struct WatchCounts {
 
 /// Identifies a recorded watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WatcherId(pub(crate) usize);
+pub struct WatcherId(pub(crate) usize);
 
 /// The phase of a run. The phase limits what the consumers of watchers do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl WatchRecords {
 
 impl WatchChecks {
     /// Creates the records of a new cluster. Call this before the cluster runs.
-    pub(crate) fn new(cluster: &Cluster, max_pinned: u64) -> Self {
+    pub fn new(cluster: &Cluster, max_pinned: u64) -> Self {
         let mut world = cluster.shared.world.lock();
         let replay = Arc::new(Mutex::new(Replay::new(world.settings.machine_limits)));
         world.checkers.add(Box::new(ReplayChecker(Arc::clone(&replay))));
@@ -116,7 +116,7 @@ impl WatchChecks {
 
     // ---- one watcher
 
-    pub(crate) fn begin(
+    pub fn begin(
         &self,
         cluster: &Cluster,
         node: NodeId,
@@ -177,7 +177,7 @@ impl WatchChecks {
     }
 
     /// Checks an update of a watcher, and returns the reason if the watcher has ended.
-    pub(crate) fn check_update(
+    pub fn check_update(
         &self,
         cluster: &Cluster,
         id: WatcherId,
@@ -213,14 +213,14 @@ impl WatchChecks {
         None
     }
 
-    pub(crate) fn requested(&self, cluster: &Cluster, id: WatcherId) {
+    pub fn requested(&self, cluster: &Cluster, id: WatcherId) {
         self.check_watcher(cluster, id, |watcher, _| {
             watcher.request();
             Ok(())
         });
     }
 
-    pub(crate) fn on_cancelled(&self, cluster: &Cluster, id: WatcherId) {
+    pub fn on_cancelled(&self, cluster: &Cluster, id: WatcherId) {
         self.check_watcher(cluster, id, |watcher, _| {
             watcher.cancel();
             Ok(())
@@ -228,7 +228,7 @@ impl WatchChecks {
     }
 
     /// Removes a dropped watcher. Returns the revision from which another watcher can continue.
-    pub(crate) fn on_dropped(&self, id: WatcherId) -> Option<Revision> {
+    pub fn on_dropped(&self, id: WatcherId) -> Option<Revision> {
         let mut state = self.state.lock();
         let watcher = state.watchers.get_mut(id.0).and_then(Option::take)?;
         Some(watcher.next())
@@ -306,7 +306,7 @@ impl WatchChecks {
     // ---- all watchers
 
     /// Describes the first watcher selected by `which` that has not received everything yet.
-    pub(crate) fn first_missing(&self, which: impl Fn(WatcherId) -> bool) -> Option<String> {
+    pub fn first_missing(&self, which: impl Fn(WatcherId) -> bool) -> Option<String> {
         let state = self.state.lock();
         let replay = self.replay.lock();
         let ids = (0..).map(WatcherId).zip(&state.watchers);

@@ -4,11 +4,11 @@ pub(crate) mod deposed;
 mod draw;
 mod endpoints;
 mod holder;
-pub(crate) mod hostile;
-pub(crate) mod jobs;
+pub mod hostile;
+pub mod jobs;
 pub(crate) mod loops;
 mod perform;
-pub(crate) mod registry;
+pub mod registry;
 mod schedules;
 mod shards;
 mod waker;
@@ -24,10 +24,9 @@ pub(crate) use self::holder::{HolderWorkload, SHARED_TTL_ELECTIONS, election_nam
 pub(crate) use self::perform::CheckedCaller;
 pub(crate) use self::schedules::ScheduleWorkload;
 pub(crate) use self::shards::ShardWorkload;
-pub(crate) use self::waker::with_timeout;
+pub use self::waker::with_timeout;
 pub(crate) use self::watch::WatchWorkload;
-#[cfg(test)]
-pub(crate) use self::watch::watch;
+pub use self::watch::watch;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::history::{CallResponse, Operation};

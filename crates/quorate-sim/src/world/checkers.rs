@@ -16,7 +16,7 @@ const DRIVER_CHECK_INTERVAL: u32 = 16;
 
 /// The checkers of a simulation.
 #[derive(Default)]
-pub(crate) struct Checkers {
+pub struct Checkers {
     all: Vec<Box<dyn Checker>>,
     /// The number of event loop iterations of all members.
     iterations: u32,
@@ -29,14 +29,14 @@ impl Checkers {
         self.all.push(checker);
     }
 
-    #[cfg(test)]
-    pub(crate) fn remove(&mut self, names: &[&str]) {
+    #[cfg(feature = "selftest")]
+    pub fn remove(&mut self, names: &[&str]) {
         self.all.retain(|checker| !names.contains(&checker.name()));
     }
 
     /// Removes all checkers, and allows members to halt.
     #[cfg(feature = "selftest")]
-    pub(crate) fn allow_byzantine(&mut self) {
+    pub fn allow_byzantine(&mut self) {
         self.is_byzantine = true;
         self.all.clear();
     }
@@ -129,7 +129,7 @@ impl Checkers {
 
 /// Passes each [`MemberEvent`] to the coverage counters and to the checkers, together with the
 /// current clock readings.
-pub(crate) struct CheckHandler<'a> {
+pub struct CheckHandler<'a> {
     pub(super) cx: &'a mut Context,
     pub(super) machines: &'a Machines,
     pub(super) clients: &'a Clients,
@@ -196,7 +196,7 @@ impl<'a> CheckHandler<'a> {
     }
 
     /// Runs the final checks on the remaining state.
-    pub(crate) fn check_end(&mut self) {
+    pub fn check_end(&mut self) {
         let members: Vec<_> = self.machines.running_members().collect();
         if let Some(message) = self.checkers.first_violation(|checker| checker.end(&members)) {
             self.cx.fail(message);

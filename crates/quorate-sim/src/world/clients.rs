@@ -20,7 +20,7 @@ const MAX_CLOCK_OFFSET: Duration = Duration::from_secs(1_000);
 
 /// All clients that were ever started, including those that have ended.
 #[derive(Default)]
-pub(crate) struct Clients(Vec<SimClient>);
+pub struct Clients(Vec<SimClient>);
 
 impl Clients {
     /// Adds the process of a client, and returns its position.
@@ -62,7 +62,7 @@ impl Clients {
         self.0.get(position.checked_sub(MAX_MACHINES)?)
     }
 
-    pub(crate) fn get_mut(&mut self, position: usize) -> Option<&mut SimClient> {
+    pub fn get_mut(&mut self, position: usize) -> Option<&mut SimClient> {
         self.0.get_mut(position.checked_sub(MAX_MACHINES)?)
     }
 
@@ -71,7 +71,7 @@ impl Clients {
     }
 
     /// Returns the positions of the running clients.
-    pub(crate) fn running(&self) -> Vec<usize> {
+    pub fn running(&self) -> Vec<usize> {
         let all = (MAX_MACHINES..).zip(&self.0);
         all.filter(|(_, client)| client.is_running).map(|(position, _)| position).collect()
     }

@@ -24,7 +24,7 @@ const SPLIT_RATE: u32 = 100_000;
 
 /// The connections of which at least one end is open.
 #[derive(Default)]
-pub(crate) struct Connections {
+pub struct Connections {
     by_number: BTreeMap<u64, SimConnection>,
     last_number: u64,
 }
@@ -52,8 +52,8 @@ impl Connections {
     }
 
     /// Gives all open connections the largest buffers, so that only their links limit their speed.
-    #[cfg(test)]
-    pub(crate) fn enlarge_buffers(&mut self) {
+    #[cfg(feature = "selftest")]
+    pub fn enlarge_buffers(&mut self) {
         for connection in self.by_number.values_mut() {
             connection.capacity = CAPACITIES[CAPACITIES.len() - 1];
         }

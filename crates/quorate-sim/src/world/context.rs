@@ -13,16 +13,16 @@ use quorate::internals::nanos;
 
 /// The state that all components share: the time, the event queue, the rng, and the run's event
 /// log, coverage and failure.
-pub(crate) struct Context {
+pub struct Context {
     pub(crate) seed: Seed,
     /// The simulation's global time, in nanoseconds. It never goes back.
-    pub(crate) now: u64,
-    pub(crate) queue: EventQueue,
+    pub now: u64,
+    pub queue: EventQueue,
     pub(crate) rng: SimRng,
     /// Whether a script controls the time. Operations then have no latency.
-    pub(crate) is_manual: bool,
-    pub(crate) trace: Trace,
-    pub(crate) coverage: Coverage,
+    pub is_manual: bool,
+    pub trace: Trace,
+    pub coverage: Coverage,
     /// The command that repeats the run, for the report of a failure.
     pub(crate) replay: Option<String>,
     failure: Option<Failure>,
@@ -46,7 +46,7 @@ impl Context {
     // ---- time
 
     /// Advances the time without processing an event.
-    pub(crate) fn advance_to(&mut self, at: u64) {
+    pub fn advance_to(&mut self, at: u64) {
         self.now = self.now.max(at);
     }
 

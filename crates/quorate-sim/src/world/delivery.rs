@@ -12,14 +12,14 @@ use quorate::internals::{
 };
 
 /// Puts messages into the mailboxes of members. A member that is down receives nothing.
-pub(crate) struct DeliveryHandler<'a> {
+pub struct DeliveryHandler<'a> {
     pub(super) cx: &'a mut Context,
     pub(super) machines: &'a mut Machines,
 }
 
 impl DeliveryHandler<'_> {
     /// Delivers an envelope from a member. Returns whether the receiver is running.
-    pub(crate) fn deliver_from_member(&mut self, from: usize, to: usize, envelope: Bytes) -> bool {
+    pub fn deliver_from_member(&mut self, from: usize, to: usize, envelope: Bytes) -> bool {
         if self.machines.running(to).is_none() {
             return false;
         }
@@ -32,7 +32,7 @@ impl DeliveryHandler<'_> {
     /// Delivers an envelope, even if the receiver does not know the sender.
     ///
     /// An envelope for another member or another cluster is dropped.
-    pub(crate) fn deliver(&mut self, from: NodeId, to: usize, envelope: Bytes) {
+    pub fn deliver(&mut self, from: NodeId, to: usize, envelope: Bytes) {
         let Some(running) = self.machines.running(to) else { return };
         let own = running.driver.core.address();
         let size = envelope.len();

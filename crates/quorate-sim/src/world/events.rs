@@ -16,7 +16,10 @@ pub(crate) enum SimEvent {
     Arrive { from: usize, to: usize, envelope: Bytes },
     /// A probe or an answer reaches a machine.
     ArriveSearch {
-        #[cfg_attr(not(test), expect(dead_code, reason = "only scenarios drop messages by link"))]
+        #[cfg_attr(
+            not(feature = "selftest"),
+            expect(dead_code, reason = "only scenarios drop messages by link")
+        )]
         from: usize,
         to: usize,
         sender: Contact,
@@ -78,7 +81,7 @@ pub(crate) enum ActiveFault {
 
 /// Orders events by their time, and then by the order in which they were scheduled.
 #[derive(Default)]
-pub(crate) struct EventQueue {
+pub struct EventQueue {
     heap: BinaryHeap<Reverse<QueuedEvent>>,
     /// The number of events that were ever scheduled.
     scheduled: u64,
@@ -97,8 +100,8 @@ impl EventQueue {
     }
 
     /// Drops the messages that are on their way from one machine to another.
-    #[cfg(test)]
-    pub(crate) fn drop_envelopes(&mut self, sender: usize, receiver: usize) {
+    #[cfg(feature = "selftest")]
+    pub fn drop_envelopes(&mut self, sender: usize, receiver: usize) {
         let is_on_link = |event: &SimEvent| match *event {
             SimEvent::Arrive { from, to, .. } | SimEvent::ArriveSearch { from, to, .. } => {
                 from == sender && to == receiver
@@ -109,7 +112,7 @@ impl EventQueue {
     }
 
     /// Returns the time of the next event.
-    pub(crate) fn next_at(&self) -> Option<u64> {
+    pub fn next_at(&self) -> Option<u64> {
         self.heap.peek().map(|Reverse(queued)| queued.at)
     }
 }

@@ -44,7 +44,7 @@ const ITERATION_DELAY: Range<Duration> = Duration::ZERO..Duration::from_micros(1
 pub(crate) type Configure = Box<dyn Fn(Config) -> Config + Send>;
 
 /// All machines. Dereferences to a slice, in which the index of a machine is its position.
-pub(crate) struct Machines {
+pub struct Machines {
     nodes: Vec<SimNode>,
     /// The function that the test applies to the configuration of every new machine.
     pub(crate) configure: Configure,
@@ -156,7 +156,7 @@ impl Machines {
         }
     }
 
-    pub(crate) fn start_if_down(&self, cx: &mut Context, position: usize) {
+    pub fn start_if_down(&self, cx: &mut Context, position: usize) {
         if self.nodes[position].is_down() {
             self.open_after(cx, position, Duration::ZERO);
         }
@@ -223,7 +223,7 @@ impl Machines {
 
     // ---- single machines
 
-    pub(crate) fn running(&self, position: usize) -> Option<&RunningProcess> {
+    pub fn running(&self, position: usize) -> Option<&RunningProcess> {
         self.nodes.get(position)?.running()
     }
 
@@ -231,7 +231,7 @@ impl Machines {
         self.nodes.get_mut(position)?.running_mut()
     }
 
-    pub(crate) fn name(&self, position: usize) -> String {
+    pub fn name(&self, position: usize) -> String {
         self.nodes.get(position).map_or("?", |node| &node.name).to_owned()
     }
 
@@ -279,7 +279,7 @@ impl Machines {
     /// Returns the running member that has applied the most entries.
     ///
     /// Members of an open cluster take precedence over all others.
-    pub(crate) fn newest(&self) -> Option<&Core> {
+    pub fn newest(&self) -> Option<&Core> {
         let cores = self.originals().filter_map(SimNode::core);
         cores.max_by_key(|core| (is_open(core), core.machine().applied().0))
     }

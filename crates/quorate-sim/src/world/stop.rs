@@ -31,7 +31,7 @@ const PLANNED_CRASH_RATE: u32 = 150_000;
 const MAX_OPS_BEFORE_OPEN_CRASH: u64 = 40;
 
 /// Ends the processes of members.
-pub(crate) struct StopHandler<'a> {
+pub struct StopHandler<'a> {
     pub(super) cx: &'a mut Context,
     pub(super) machines: &'a mut Machines,
     pub(super) clients: &'a Clients,
@@ -117,12 +117,7 @@ impl StopHandler<'_> {
     }
 
     /// Kills a process in the middle of the given I/O. The process stays down.
-    pub(crate) fn stop(
-        &mut self,
-        position: usize,
-        interrupted: InterruptedIo,
-        power: PowerFailure,
-    ) {
+    pub fn stop(&mut self, position: usize, interrupted: InterruptedIo, power: PowerFailure) {
         if matches!(interrupted, InterruptedIo::Job(_)) {
             self.machines[position].prepare_for_job();
             self.checks().notify_creating(position);
@@ -179,12 +174,7 @@ impl StopHandler<'_> {
 
     /// Installs a release on a machine, and restarts the machine's process if it is running.
     #[cfg(feature = "selftest")]
-    pub(crate) fn install(
-        &mut self,
-        position: usize,
-        release: quorate::FormatRange,
-        max_format: u8,
-    ) {
+    pub fn install(&mut self, position: usize, release: quorate::FormatRange, max_format: u8) {
         let node = &mut self.machines[position];
         let config = quorate::internals::with_formats(node.config.clone(), release);
         node.set_config(config.max_format(max_format));
@@ -206,7 +196,7 @@ impl StopHandler<'_> {
 ///
 /// The field of a variant is the number of disk operations that complete before the process ends.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum InterruptedIo {
+pub enum InterruptedIo {
     Nothing,
     /// The current batch of log writes.
     Batch(u64),
@@ -244,10 +234,10 @@ impl InterruptedIo {
 }
 
 /// Whether the machine loses power when the process ends.
-pub(crate) enum PowerFailure {
+pub enum PowerFailure {
     None,
     /// The machine loses power and all unsynced data.
-    #[cfg(test)]
+    #[cfg(feature = "selftest")]
     LoseAll,
     /// The machine loses power and a random part of the unsynced data.
     LoseRandom(SimRng),
@@ -266,7 +256,7 @@ impl PowerFailure {
     pub(super) fn apply_to(self, disk: &MemoryDisk) {
         match self {
             Self::None => disk.kill(),
-            #[cfg(test)]
+            #[cfg(feature = "selftest")]
             Self::LoseAll => disk.lose(),
             Self::LoseRandom(mut rng) => disk.crash(&mut rng),
         }

@@ -38,19 +38,19 @@ const TOKEN: &str = "quorate";
 
 /// Forges envelopes. See the module documentation.
 #[derive(Debug)]
-pub(crate) struct Stranger {
+pub struct Stranger {
     pub(crate) rng: SimRng,
     /// The chance, in parts per million, that an envelope triggers an attack on its sender and its
     /// receiver.
     rate: u32,
     /// The number of forged envelopes that the transport has delivered, by their kind.
-    pub(crate) delivered: BTreeMap<u8, u64>,
+    pub delivered: BTreeMap<u8, u64>,
     /// The numbers of forged probes and of forged answers.
-    pub(crate) searches: [u64; 2],
+    pub searches: [u64; 2],
 }
 
 impl Stranger {
-    pub(crate) fn new(rng: SimRng, rate: u32) -> Self {
+    pub fn new(rng: SimRng, rate: u32) -> Self {
         Self { rng, rate, delivered: BTreeMap::new(), searches: [0; 2] }
     }
 
@@ -311,7 +311,7 @@ impl DeliveryHandler<'_> {
     /// Delivers an envelope from the stranger, unless the transport maps `id` to another address.
     ///
     /// Returns whether the transport has accepted the envelope.
-    pub(crate) fn deliver_from_stranger(&mut self, id: NodeId, to: usize, envelope: Bytes) -> bool {
+    pub fn deliver_from_stranger(&mut self, id: NodeId, to: usize, envelope: Bytes) -> bool {
         let Some(running) = self.machines.running(to) else { return false };
         // A transport accepts no connection before it has the list of peers.
         let peers = &running.queues.peers;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use quorate_instrumented::with_bug;
 
 use super::fuzzing::store::store_model;
+use super::script::{ClusterScript, SCRIPTS};
 use super::seeds::SeedLine;
-use super::simulator::script::{ClusterScript, SCRIPTS};
 use super::simulator::selftest::Run;
 use super::simulator::{Fault, Faults, Profile, Seed};
 
@@ -146,7 +146,7 @@ impl Bug {
         store_model(&case.expect("no case in the corpus detects the bug"));
     }
 
-    /// Asserts that the bug makes a unit test of the simulator fail.
+    /// Asserts that the bug makes a scenario of the simulator fail.
     pub fn fails_unit_test(&self, test: fn()) {
         assert!(with_bug(self.0, test).is_err(), "the test passes despite the bug");
     }

@@ -1,7 +1,7 @@
 //! Verifies that the tests of this repository detect each bug in `bugs/`.
 //!
-//! The library, the simulator and a fuzz target are compiled here as a single crate. This way, the
-//! compiler generates code only for the functions that the tests use.
+//! The library, the simulator, its scenarios and a fuzz target are compiled here as a single crate.
+//! This way, the compiler generates code only for the functions that the tests use.
 #![allow(warnings, clippy::all, reason = "other packages check the copied source")]
 
 // The simulator and the fuzz target refer to the library and to the simulator by these names.
@@ -9,6 +9,7 @@ extern crate self as quorate;
 extern crate self as quorate_sim;
 
 include!(concat!(env!("OUT_DIR"), "/bugs/src/lib.rs"));
+include!(concat!(env!("OUT_DIR"), "/bugs/tests/simulator/main.rs"));
 
 pub use simulator::{check, history};
 
@@ -29,7 +30,8 @@ mod seeds;
 /// One test for each bug.
 mod bugs {
     use super::detect::Bug;
-    use super::simulator::{Fault, Profile::*, scenarios};
+    use super::scenarios;
+    use super::simulator::{Fault, Profile::*};
 
     include!(concat!(env!("OUT_DIR"), "/bugs/tests.rs"));
 }

@@ -22,7 +22,7 @@
 mod calls;
 mod keys;
 mod model;
-mod ordering;
+pub mod ordering;
 
 pub use self::calls::{
     DeliveredJob, EnqueueOutcome, JobCalls, JobLabels, OutcomeRead, PROGRESS_KEY, RESULT_KEY,

@@ -86,7 +86,7 @@ impl OrderingChecker {
 }
 
 #[derive(Debug, Default)]
-struct OrderingKeyHistory {
+pub struct OrderingKeyHistory {
     /// The jobs in the order of their enqueues. A retried dead letter is added again.
     turns: Vec<OrderedJob>,
     /// The number of `turns` up to and including the one that was claimed last.
@@ -97,22 +97,22 @@ struct OrderingKeyHistory {
 }
 
 #[derive(Clone, Debug)]
-struct OrderedJob {
-    name: JobName,
-    value: Bytes,
+pub struct OrderedJob {
+    pub name: JobName,
+    pub value: Bytes,
     /// Whether the job coalesces or was cancelled, so that it may never be claimed.
-    may_be_skipped: bool,
+    pub may_be_skipped: bool,
 }
 
 #[derive(Debug)]
-struct OrderedClaim {
-    name: JobName,
-    value: Bytes,
-    token: Revision,
+pub struct OrderedClaim {
+    pub name: JobName,
+    pub value: Bytes,
+    pub token: Revision,
 }
 
 impl OrderingKeyHistory {
-    fn enqueue(&mut self, job: OrderedJob) {
+    pub fn enqueue(&mut self, job: OrderedJob) {
         self.turns.push(job.clone());
         self.last_enqueue = Some(job);
     }
@@ -131,7 +131,7 @@ impl OrderingKeyHistory {
         self.last_enqueue.take_if(|job| job.name == *name);
     }
 
-    fn check_claim(
+    pub fn check_claim(
         &mut self,
         claim: OrderedClaim,
         is_valid: impl Fn(&OrderedClaim) -> bool,
@@ -157,7 +157,10 @@ impl OrderingKeyHistory {
         Ok(())
     }
 
-    fn check_last_value(&self, state_of: impl Fn(&JobName) -> Option<JobState>) -> CheckOutcome {
+    pub fn check_last_value(
+        &self,
+        state_of: impl Fn(&JobName) -> Option<JobState>,
+    ) -> CheckOutcome {
         use JobState::{Blocked, Delayed, Ready};
         let Some(last) = &self.last_enqueue else { return Ok(()) };
         if self.last_claim.as_ref().is_some_and(|claim| claim.value == last.value)
@@ -169,43 +172,5 @@ impl OrderingKeyHistory {
             "job invariant 10: {last:?} is the last job, but {:?} ran last",
             self.last_claim
         ))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Enqueues the jobs "a" and "b", and claims the jobs in `claims`, which then have `state`.
-    fn check(coalesces: bool, claims: &str, state: JobState) -> CheckOutcome {
-        let name = |id| JobName::new(b"queue", &[id]);
-        let mut history = OrderingKeyHistory::default();
-        for id in *b"ab" {
-            history.enqueue(OrderedJob {
-                name: name(id),
-                value: vec![id].into(),
-                may_be_skipped: coalesces,
-            });
-        }
-        for (token, id) in (1..).map(Revision::new).zip(claims.bytes()) {
-            let claim = OrderedClaim { name: name(id), value: vec![id].into(), token };
-            history.check_claim(claim, |_| state == JobState::Claimed)?;
-        }
-        history.check_last_value(|_| Some(state))
-    }
-
-    #[test]
-    fn each_broken_promise_is_detected() {
-        assert_eq!(check(false, "aab", JobState::Done), Ok(()));
-        assert_eq!(check(true, "b", JobState::Done), Ok(()));
-        for (coalesces, claims, state, reason) in [
-            (false, "ab", JobState::Claimed, "overlaps"),
-            (false, "b", JobState::Done, "overtakes"),
-            (true, "aba", JobState::Done, "follows"),
-            (true, "a", JobState::Done, "ran last"),
-        ] {
-            let error = check(coalesces, claims, state).unwrap_err();
-            assert!(error.contains(reason), "{error}");
-        }
     }
 }

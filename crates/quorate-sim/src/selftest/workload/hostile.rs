@@ -51,11 +51,7 @@ pub(crate) async fn run_hostile(endpoints: Endpoints, mut rng: SimRng, until: Du
 
 /// Acts as a client that never reads. It starts a watch and waits for jobs, and then sends as many
 /// requests as the member accepts.
-pub(crate) async fn stop_reading(
-    cluster: &Cluster,
-    member: &str,
-    queues: &[SimQueue],
-) -> Option<()> {
+pub async fn stop_reading(cluster: &Cluster, member: &str, queues: &[SimQueue]) -> Option<()> {
     let mut raw = RawLink::open(cluster, member, "stalled", Access::all()).await?;
     raw.send(&watch_all(1));
     for (id, queue) in (2..).zip(queues) {

@@ -33,20 +33,20 @@ const IDS: u64 = 4;
 const ORDERING_KEYS: [(&str, u32); 2] = [("user", 900_000), ("user/1", 200_000)];
 
 /// The queues of a run. Their scopes are nested.
-pub(crate) const QUEUES: [SimQueue; 3] = [
+pub const QUEUES: [SimQueue; 3] = [
     SimQueue { scope: "", name: "jobs" },
     SimQueue { scope: "j/", name: "mail/a" },
     SimQueue { scope: "j/inner/", name: "mail" },
 ];
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SimQueue {
+pub struct SimQueue {
     pub(crate) scope: &'static str,
     pub(crate) name: &'static str,
 }
 
 impl SimQueue {
-    pub(crate) fn open(self, store: &Store) -> Queue {
+    pub fn open(self, store: &Store) -> Queue {
         let store = if self.scope.is_empty() { store.clone() } else { store.scoped(self.scope) };
         with_decoder(&store.queue(self.name), |value| {
             if value.starts_with(UNDECODABLE.as_bytes()) {

@@ -20,7 +20,7 @@ const NAME: &str = "registry";
 /// The TTL in election timeouts. When an outage begins, each lease has more than the grace left.
 const TTL_ELECTIONS: u32 = 12;
 
-pub(crate) struct Registry {
+pub struct Registry {
     cluster: Cluster,
     election_timeout: Duration,
     state: Mutex<RegistryState>,
@@ -47,12 +47,12 @@ struct RegisteredProcess {
 }
 
 impl Registry {
-    pub(crate) fn new(cluster: &Cluster, election_timeout: Duration) -> Arc<Self> {
+    pub fn new(cluster: &Cluster, election_timeout: Duration) -> Arc<Self> {
         Arc::new(Self { cluster: cluster.clone(), election_timeout, state: Mutex::default() })
     }
 
     /// Lets a process join and watch the group.
-    pub(crate) fn add(self: &Arc<Self>, name: &str, store: Store) {
+    pub fn add(self: &Arc<Self>, name: &str, store: Store) {
         let mut state = self.state.lock();
         let value = GroupValue::new(state.outages.to_string());
         let join = store.group(NAME).join(name, value.clone()).ttl(self.ttl());
@@ -85,12 +85,12 @@ impl Registry {
     }
 
     /// Records that a process was killed, and so must leave all lists.
-    pub(crate) fn mark_dead(&self, name: &str) {
+    pub fn mark_dead(&self, name: &str) {
         self.state.lock().instances.remove(name);
     }
 
     /// Records that an outage has just begun, and changes the values of all members.
-    pub(crate) fn begin_outage(self: &Arc<Self>) {
+    pub fn begin_outage(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.outages += 1;
         state.missed.clear();
@@ -119,17 +119,17 @@ impl Registry {
         }
     }
 
-    pub(crate) fn ttl(&self) -> Duration {
+    pub fn ttl(&self) -> Duration {
         self.election_timeout * TTL_ELECTIONS
     }
 
     /// Returns the time of the first write since the last outage began.
-    pub(crate) fn quorum_returned_at(&self) -> Option<Duration> {
+    pub fn quorum_returned_at(&self) -> Option<Duration> {
         self.state.lock().returns.values().min().copied()
     }
 
     /// Returns a process that a list has missed, although it was back within `delay` of the quorum.
-    pub(crate) fn find_missed(&self, delay: Duration) -> Option<String> {
+    pub fn find_missed(&self, delay: Duration) -> Option<String> {
         let deadline = self.quorum_returned_at()? + delay;
         let state = self.state.lock();
         let is_in_time =
@@ -138,7 +138,7 @@ impl Registry {
     }
 
     /// Describes a list that does not show exactly the living processes with their latest values.
-    pub(crate) fn find_wrong_list(&self) -> Option<String> {
+    pub fn find_wrong_list(&self) -> Option<String> {
         let state = self.state.lock();
         let value = state.outages.to_string();
         state.instances.iter().find_map(|(name, RegisteredProcess { list, .. })| {

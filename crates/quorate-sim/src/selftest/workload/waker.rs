@@ -56,7 +56,7 @@ impl WakeTracker {
 /// Waits for `future` for up to `limit`. The output is `None` if the limit expires first.
 ///
 /// The future is polled only after it has called its waker.
-pub(crate) fn with_timeout<F: Future>(
+pub fn with_timeout<F: Future>(
     clock: &Clock,
     limit: Duration,
     future: F,

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use self::client::{ActiveWatcher, StreamItem, WakeReason, WatchClient};
 use self::draw::scoped_store;
-pub(crate) use self::draw::watch;
+pub use self::draw::watch;
 use super::endpoints::{Endpoint, Endpoints};
 use crate::check::watch::WatcherSpec;
 use crate::cluster::Cluster;

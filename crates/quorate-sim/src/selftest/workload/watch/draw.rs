@@ -113,7 +113,7 @@ pub(super) fn scoped_store(store: &Store, options: &WatcherSpec) -> Store {
 }
 
 /// Builds the watch request for `options`, but does not set a progress notification interval.
-pub(crate) fn watch(store: &Store, options: &WatcherSpec) -> Watch {
+pub fn watch(store: &Store, options: &WatcherSpec) -> Watch {
     let watch = scoped_store(store, options).watch(options.range.clone());
     with_options!(watch.from_revision(options.from.unwrap_or_default()), options)
 }

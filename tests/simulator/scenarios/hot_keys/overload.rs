@@ -1,0 +1,505 @@
+//! More requests than a key, a lock or a link can serve, from callers that drop their futures.
+
+use std::fmt::Debug;
+use std::num::NonZeroU32;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, abortable, select};
+use parking_lot::Mutex;
+
+use super::{COUNTING, Counting, MS, SECOND, clients, in_zones, members, set_delay};
+use crate::scenarios::Scenario;
+use crate::scenarios::roles::{builder, with_defaults};
+use quorate::internals::sample;
+use quorate::{Result, Store};
+use quorate_sim::{Builder, Clock};
+
+const WORK: Duration = Duration::from_millis(30);
+
+/// The time for which a caller on a member occupies a key or a lock: `WORK`, and one commit.
+const CYCLE: Duration = Duration::from_micros(51_500);
+
+/// Where the callers run.
+#[derive(Clone, Copy, Debug)]
+enum Placement {
+    Follower,
+    Members,
+    Clients,
+}
+
+const PLACEMENTS: [Placement; 3] = [Placement::Follower, Placement::Members, Placement::Clients];
+
+impl Placement {
+    fn stores(self, scenario: &Scenario) -> Vec<Store> {
+        match self {
+            Self::Follower => vec![scenario.store(&scenario.others[0])],
+            Self::Members => members(scenario),
+            Self::Clients => clients(scenario, 6),
+        }
+    }
+}
+
+/// Returns a cluster in which a round trip takes 20 ms, and a sync 1 ms.
+fn in_regions(builder: Builder) -> Scenario {
+    let scenario = in_zones(builder);
+    set_delay(&scenario, MS * 10);
+    scenario
+}
+
+/// Requests that arrive at a fixed rate, whether or not the earlier ones have ended.
+#[derive(Clone, Copy, Debug)]
+struct Arrivals {
+    interval: Duration,
+    /// A request is dropped after a time between these two.
+    deadlines: [Duration; 2],
+    duration: Duration,
+    /// The part of the capacity that must succeed under overload.
+    goodput: f64,
+}
+
+/// The numbers of requests that have succeeded before their deadlines.
+#[derive(Clone, Copy, Debug, Default)]
+struct Successes {
+    all: u32,
+    /// Without those that have ended after the last arrival.
+    under_load: u32,
+}
+
+impl Arrivals {
+    /// Returns the arrivals for `percent` of the capacity, if a request takes `cycle`.
+    fn at(percent: u32, cycle: Duration) -> Self {
+        Self {
+            interval: cycle * 100 / percent,
+            deadlines: [MS * 500; 2],
+            duration: SECOND * 10,
+            goodput: 0.8,
+        }
+    }
+
+    fn count(self) -> u32 {
+        let rounded = (self.duration + self.interval / 2).as_nanos() / self.interval.as_nanos();
+        u32::try_from(rounded).unwrap()
+    }
+
+    /// Starts the requests with `request`, and returns how many have succeeded in time.
+    fn run<F>(self, scenario: &Scenario, mut request: impl FnMut(usize) -> F) -> Successes
+    where
+        F: Future<Output = bool> + Send + 'static,
+    {
+        let successes = Arc::new(Mutex::new(Successes::default()));
+        let [shortest, longest] = self.deadlines;
+        for number in 0..self.count() {
+            let deadline = shortest + (longest - shortest) * (number * 37 % 101) / 100;
+            let expiry = scenario.cluster.clock().sleep(deadline);
+            let (request, handle) = abortable(request(number as usize));
+            let successes = Arc::clone(&successes);
+            scenario.cluster.spawn(async move {
+                if request.await == Ok(true) {
+                    successes.lock().all += 1;
+                }
+            });
+            scenario.cluster.spawn(async move {
+                expiry.await;
+                handle.abort();
+            });
+            scenario.run(self.interval);
+        }
+        let under_load = successes.lock().all;
+        scenario.run(longest);
+        Successes { under_load, ..*successes.lock() }
+    }
+
+    /// Increments one key with `transact`.
+    fn increment(self, scenario: &Scenario, stores: &[Store], work: Duration) -> Successes {
+        self.run(scenario, |number| {
+            increment(stores[number % stores.len()].clone(), scenario.cluster.clock(), work)
+        })
+    }
+
+    /// Checks that all requests succeed below the capacity, and otherwise `goodput`.
+    fn assert_goodput(self, cycle: Duration, successes: Successes, case: impl Debug) {
+        let share = (cycle * successes.under_load).div_duration_f64(self.duration);
+        let is_met = if self.interval > cycle {
+            successes.all == self.count()
+        } else {
+            share >= self.goodput
+        };
+        assert!(is_met, "{case:?}: {share} of the capacity, {successes:?} of {self:?}");
+    }
+}
+
+async fn increment(store: Store, clock: Clock, work: Duration) -> bool {
+    Counting { work, ..COUNTING }.call(&store, clock, vec!["k".to_owned()]).await.is_ok()
+}
+
+/// Returns the time for one commit, if there are always callers and none gives up.
+fn cycle(placement: Placement, work: Duration) -> Duration {
+    let scenario = in_regions(builder(7));
+    let counting = Counting { callers: 6, duration: (work + MS * 20) * 60, work, ..COUNTING };
+    let commits = counting.run(&scenario, &placement.stores(&scenario)).throughput();
+    counting.duration / u32::try_from(commits).unwrap()
+}
+
+/// TXN-30: 19 commits a second are possible, and 46 with an empty function.
+#[test]
+fn requests_beyond_the_capacity_cost_only_the_excess() {
+    for (rate, work, least) in [(14, MS * 30, 140), (25, MS * 30, 170), (60, Duration::ZERO, 420)] {
+        let scenario = in_regions(builder(7));
+        let arrivals = Arrivals::at(100, SECOND / rate);
+        let stores = Placement::Follower.stores(&scenario);
+        let successes = arrivals.increment(&scenario, &stores, work);
+        assert!(successes.all >= least, "{rate} a second: {successes:?}");
+    }
+}
+
+/// Sweeps the load, the deadline and the duration of the function.
+fn assert_goodput(placement: Placement) {
+    let mut cases = Vec::new();
+    for work in [30, 0, 100] {
+        for deadlines in [[500, 500], [2_000, 2_000], [400, 1_000]] {
+            // Beyond about 700 entries a second, each write of a follower takes two round trips.
+            let highest = if work == 0 { 700 } else { 1_000 };
+            cases.extend([highest, 200, 130, 100, 70].map(|load| (work, deadlines, load)));
+        }
+    }
+    for (work, deadlines, load) in sample(26, cases) {
+        let work = MS * work;
+        let cycle = cycle(placement, work);
+        let scenario = in_regions(builder(7));
+        let deadlines = deadlines.map(|deadline| MS * deadline);
+        let mut arrivals =
+            Arrivals { deadlines, duration: cycle * 150, ..Arrivals::at(load, cycle) };
+        if matches!(placement, Placement::Clients) && work.is_zero() && load > 200 {
+            // The newest call has not yet asked for its turn, which takes a further round trip.
+            arrivals.goodput = 0.7;
+        }
+        let successes = arrivals.increment(&scenario, &placement.stores(&scenario), work);
+        arrivals.assert_goodput(cycle, successes, (placement, work));
+    }
+}
+
+/// TXN-30
+#[test]
+fn an_overloaded_key_serves_a_follower() {
+    assert_goodput(Placement::Follower);
+}
+
+/// TXN-30
+#[test]
+fn an_overloaded_key_serves_all_members() {
+    assert_goodput(Placement::Members);
+}
+
+/// TXN-30
+#[test]
+fn an_overloaded_key_serves_clients() {
+    assert_goodput(Placement::Clients);
+}
+
+/// Callers that increment the key in a loop, and the latencies of their calls.
+struct PatientCallers(Arc<Mutex<Vec<Result<Duration>>>>);
+
+impl PatientCallers {
+    fn start(scenario: &Scenario, store: &Store, counting: Counting) -> Self {
+        let results = Arc::new(Mutex::new(Vec::new()));
+        for _ in 0..counting.callers {
+            let store = store.clone();
+            let clock = scenario.cluster.clock();
+            let results = Arc::clone(&results);
+            scenario.cluster.spawn(async move {
+                let mut has_failed = false;
+                while !has_failed {
+                    let start = clock.now();
+                    let result = counting.call(&store, clock.clone(), vec!["k".to_owned()]).await;
+                    has_failed = result.is_err();
+                    results.lock().push(result.map(|_| clock.now() - start));
+                }
+            });
+        }
+        Self(results)
+    }
+
+    /// Returns the latencies of the calls that have ended meanwhile. No call may have failed.
+    fn take_latencies(&self) -> Vec<Duration> {
+        self.0.lock().drain(..).map(Result::unwrap).collect()
+    }
+}
+
+/// TXN-30: A call outlasts the earlier ones, and then waits for at most 16 of the newest.
+#[test]
+fn patient_callers_commit_among_impatient_ones() {
+    // With a second key, a call can be the oldest one of that key while it waits for `k`.
+    for (load, second_keys) in [(130, 0), (1_000, 0), (1_000, 2)] {
+        let scenario = in_regions(builder(7));
+        let stores = members(&scenario);
+        let counting = Counting { callers: 2, work: WORK, ..COUNTING };
+        let patient = PatientCallers::start(&scenario, &stores[0], counting);
+        Arrivals { duration: SECOND * 6, ..Arrivals::at(load, CYCLE) }.run(&scenario, |number| {
+            let second_key = number.checked_rem(second_keys).map(|key| format!("a{key}"));
+            let keys = second_key.into_iter().chain(["k".to_owned()]).collect();
+            let store = stores[number % stores.len()].clone();
+            let clock = scenario.cluster.clock();
+            async move { counting.call(&store, clock, keys).await.is_ok() }
+        });
+        let latencies = patient.take_latencies();
+        let text = format!("{load} %, {second_keys} second keys: {latencies:?}");
+        assert!(latencies.len() >= 6 && latencies.iter().all(|took| *took < SECOND * 2), "{text}");
+    }
+}
+
+/// TXN-30: The member has missed the entries from which the others have derived their order.
+#[test]
+fn a_member_that_restarts_under_overload_agrees_with_the_others() {
+    let cases = (60..84).step_by(3).flat_map(|start| [200, 130, 500].map(|load| (start, load)));
+    for (start, load) in sample(8, cases) {
+        let scenario = in_regions(builder(7));
+        let [restarted, other] = &scenario.others;
+        let arrivals = Arrivals::at(load, CYCLE);
+        let stores = [scenario.store(other)];
+        let successes = arrivals.run(&scenario, |number| {
+            match number {
+                50 => scenario.cluster.crash(restarted).unwrap(),
+                _ if number == start => scenario.cluster.start(restarted).unwrap(),
+                _ => {}
+            }
+            let store = if number < 130 {
+                stores[0].clone()
+            } else {
+                members(&scenario).remove(number % 3)
+            };
+            increment(store, scenario.cluster.clock(), WORK)
+        });
+        arrivals.assert_goodput(CYCLE, successes, start);
+    }
+}
+
+/// TXN-30: Three calls wait while the first one has its turn.
+#[test]
+fn only_a_dropped_call_changes_the_order_and_not_in_format_1() {
+    for (max_format, is_dropped, expected) in
+        [(2, true, [3, 2, 1]), (2, false, [1, 2, 3]), (1, true, [1, 2, 3])]
+    {
+        let config = move |config| with_defaults(config).max_format(max_format);
+        let scenario = in_regions(builder(7).config(config));
+        let store = scenario.store(&scenario.others[0]);
+        let order = Arc::new(Mutex::new(Vec::new()));
+        for number in 0..4 {
+            let clock = scenario.cluster.clock();
+            let expiry = clock.sleep(if number == 0 && is_dropped { MS * 80 } else { SECOND });
+            let call = store.transact(async move |tx| -> Result<()> {
+                let is_first_attempt = tx.get("k").await?.is_none();
+                clock.sleep(MS * 40).await;
+                if number > 0 || is_first_attempt { tx.put("k", "") } else { Ok(()) }
+            });
+            let order = Arc::clone(&order);
+            scenario.cluster.spawn(async move {
+                if let Either::Left((result, _)) = select(pin!(call), pin!(expiry)).await {
+                    result.unwrap();
+                    order.lock().extend((number > 0).then_some(number));
+                }
+            });
+            scenario.run(MS);
+        }
+        scenario.wait(store.put("k", "")).unwrap();
+        scenario.run(SECOND);
+        assert_eq!(*order.lock(), expected, "format {max_format}, {is_dropped}");
+    }
+}
+
+/// TXN-31: A turn cannot outlast the two syncs that a member with the slowest disks needs for it.
+#[test]
+fn a_slow_member_costs_the_others_at_most_a_fifth() {
+    let syncs = [1_000, 200, 300, 500, 700, 1_400, 2_000, 3_000, 5_000];
+    let cases = syncs.into_iter().flat_map(|sync| [4, 2, 1].map(|callers| (MS * sync, callers)));
+    for (sync, callers) in sample(14, cases) {
+        let scenario = in_regions(builder(7));
+        let [slow, other] = &scenario.others;
+        scenario.cluster.with_machine(slow, |node| node.disk_delay = sync).unwrap();
+        // The slow member gets a turn in about 32 syncs, and a further sync can make it miss one.
+        let duration = (sync * 110).clamp(SECOND * 90, SECOND * 160);
+        let counting = Counting { callers: 2, duration, work: WORK, ..COUNTING };
+        // A commit can wait for two syncs.
+        let slow_counting = Counting { timeout: SECOND * 20, ..counting };
+        let patient = PatientCallers::start(&scenario, &scenario.store(slow), slow_counting);
+        let stores = [scenario.store(other), scenario.store(&scenario.leader)];
+        let counted = Counting { callers, ..counting }.run_with(&scenario, &stores, || {
+            // At first, the member does not know that it is slow.
+            scenario.run(SECOND * 15);
+            patient.take_latencies();
+            scenario.run(duration - SECOND * 15);
+        });
+        let commits = u32::try_from(counted.throughput()).unwrap();
+        let share = (CYCLE * commits).div_duration_f64(counting.duration);
+        let slow_commits = patient.take_latencies().len();
+        let text = format!("{sync:?}, {callers} callers: {share} {slow_commits} {counted:?}");
+        assert!(counted.failures == 0 && share >= 0.8, "{text}");
+        assert!(slow_commits > 0 || sync > SECOND * 3 / 2, "{text}");
+    }
+}
+
+/// TXN-31: The member's commits take up to two syncs, and those of the others 5 ms.
+#[test]
+fn a_member_within_the_tolerance_gets_all_its_turns() {
+    for (sync, callers) in sample(3, [(80, 16), (40, 16), (80, 64), (40, 64)]) {
+        let scenario = in_zones(builder(7));
+        let [distant, _] = &scenario.others;
+        scenario.cluster.with_machine(distant, |node| node.disk_delay = MS * sync).unwrap();
+        let stores = [scenario.store(distant), scenario.store(&scenario.leader)];
+        let counting = Counting { callers, duration: SECOND * 45, ..COUNTING };
+        let counted = counting.run(&scenario, &stores);
+        assert!(counted.failures == 0 && counted.most_attempts <= 3, "{sync} ms: {counted:?}");
+        counted.assert_fair(callers);
+    }
+}
+
+/// TXN-31: Each call waits far longer than all its attempts and timeouts would take.
+#[test]
+fn the_calls_of_a_slow_member_wait_without_attempts() {
+    for is_client in [false, true] {
+        let scenario = in_regions(builder(7));
+        let [slow, other] = &scenario.others;
+        let store = if is_client { scenario.client("app", slow) } else { scenario.store(slow) };
+        scenario.cluster.with_machine(slow, |node| node.disk_delay = MS * 250).unwrap();
+        let counting = Counting { callers: 8, max_attempts: 6, timeout: SECOND * 2, ..COUNTING };
+        let patient = PatientCallers::start(&scenario, &store, counting);
+        let counting = Counting { callers: 2, duration: SECOND * 60, work: WORK, ..COUNTING };
+        let counted = counting.run_with(&scenario, &[scenario.store(other)], || {
+            scenario.run(SECOND * 15);
+            patient.take_latencies();
+            scenario.run(SECOND * 45);
+        });
+        let latencies = patient.take_latencies();
+        let text = format!("{latencies:?} {counted:?}");
+        assert!(latencies.len() >= 5 && latencies.iter().any(|took| *took > SECOND * 20), "{text}");
+        assert_eq!(counted.failures, 0);
+    }
+}
+
+/// Admits a limited number of the requests of a process at a time, like the guide to locks.
+#[derive(Clone, Default)]
+struct Admission(Arc<()>);
+
+impl Admission {
+    /// Returns a permit, which the request holds until it ends.
+    fn admit(&self, limit: usize) -> Option<Self> {
+        (Arc::strong_count(&self.0) <= limit).then(|| self.clone())
+    }
+}
+
+/// A lock keeps its order, so each process limits its waiters and refuses further requests.
+#[test]
+fn a_lock_or_a_semaphore_with_limited_waiters_serves_its_capacity() {
+    let loads = [1_000, 200, 130];
+    let cases = [1, 3].into_iter().flat_map(|permits| loads.map(|load| (permits, load)));
+    let cases = cases.flat_map(|case| PLACEMENTS.map(|placement| (case, placement)));
+    for ((permits, load), placement) in sample(5, cases) {
+        let scenario = in_regions(builder(7));
+        let mut stores = placement.stores(&scenario);
+        stores.truncate(if matches!(placement, Placement::Clients) { 2 } else { 3 });
+        // The release and the grant each cross the link of a client.
+        let links = if matches!(placement, Placement::Clients) { MS * 20 } else { Duration::ZERO };
+        let cycle = (CYCLE + links) / permits;
+        let admissions = Vec::from_iter(stores.iter().map(|_| Admission::default()));
+        let arrivals = Arrivals { duration: SECOND * 4, ..Arrivals::at(load, cycle) };
+        let successes = arrivals.run(&scenario, |number| {
+            let store = stores[number % stores.len()].clone();
+            let permit = admissions[number % stores.len()].admit(2 * permits as usize);
+            let clock = scenario.cluster.clock();
+            async move {
+                let Some(_permit) = permit else { return false };
+                let acquire = match permits {
+                    1 => store.lock("l").acquire(),
+                    _ => store.semaphore("l", permits as usize).acquire(),
+                };
+                let guard = acquire.await.unwrap();
+                clock.sleep(WORK).await;
+                guard.release().await.is_ok()
+            }
+        });
+        arrivals.assert_goodput(cycle, successes, (placement, permits));
+    }
+}
+
+/// The time for which a put of [`PUT_BYTES`] occupies a narrow link.
+const PUT_TIME: Duration = Duration::from_millis(10);
+const PUT_BYTES: usize = 10_000;
+
+fn narrow_links(scenario: &Scenario) {
+    for name in scenario.cluster.names() {
+        scenario.cluster.limit_bandwidth(&name, NonZeroU32::new(1_000_000).unwrap()).unwrap();
+    }
+}
+
+/// SEL-28
+#[test]
+fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
+    let cases =
+        [500, 1_000, 2_000].map(|deadline| [130, 1_000, 200, 70].map(|load| (deadline, load)));
+    for (deadline, load) in sample(5, cases.into_iter().flatten()) {
+        let scenario = in_regions(builder(7));
+        narrow_links(&scenario);
+        let store = scenario.store(&scenario.others[0]);
+        let patient = Arc::new(Mutex::new(None));
+        // The window alone can delay a write for 500 ms, and it grows until writes are too late.
+        let goodput = if (deadline, load) == (500, 130) { 0.75 } else { 0.8 };
+        let deadlines = [MS * deadline; 2];
+        let arrivals = Arrivals { deadlines, goodput, ..Arrivals::at(load, PUT_TIME) };
+        let successes = arrivals.run(&scenario, |number| {
+            if number == arrivals.count() as usize / 2 {
+                let put = store.put("patient", vec![0; PUT_BYTES]).timeout(SECOND * 4);
+                let patient = Arc::clone(&patient);
+                scenario.cluster.spawn(async move { *patient.lock() = Some(put.await) });
+            }
+            let put = store.put("k", vec![0; PUT_BYTES]);
+            async move { put.await.is_ok() }
+        });
+        arrivals.assert_goodput(PUT_TIME, successes, "puts");
+        patient.lock().take().unwrap().unwrap();
+    }
+}
+
+/// SEL-28: The patient writes need a tenth of the capacity.
+#[test]
+fn patient_writes_get_the_capacity_that_they_need() {
+    let scenario = in_regions(builder(7));
+    narrow_links(&scenario);
+    let store = scenario.store(&scenario.others[0]);
+    let patient = Arc::new(Mutex::new(Vec::new()));
+    Arrivals::at(1_000, PUT_TIME).run(&scenario, |number| {
+        if number % 100 == 0 {
+            let put = store.put("patient", vec![0; PUT_BYTES]).timeout(SECOND * 2);
+            let patient = Arc::clone(&patient);
+            scenario.cluster.spawn(async move {
+                let result = put.await;
+                patient.lock().push(result.is_ok());
+            });
+        }
+        let put = store.put("k", vec![0; PUT_BYTES]);
+        async move { put.await.is_ok() }
+    });
+    scenario.run(SECOND * 2);
+    assert_eq!(*patient.lock(), [true; 100]);
+}
+
+/// A member does not learn that the caller of a client has gone, so the client limits its writes.
+#[test]
+fn clients_with_limited_writes_serve_the_capacity() {
+    for load in sample(2, [1_000, 200, 130]) {
+        let scenario = in_regions(builder(7));
+        let stores = Placement::Clients.stores(&scenario);
+        narrow_links(&scenario);
+        let admissions = Vec::from_iter(stores.iter().map(|_| Admission::default()));
+        let arrivals = Arrivals { duration: SECOND * 4, ..Arrivals::at(load, PUT_TIME) };
+        let successes = arrivals.run(&scenario, |number| {
+            let permit = admissions[number % stores.len()].admit(3);
+            let put = stores[number % stores.len()].put("k", vec![0; PUT_BYTES]);
+            async move {
+                let Some(_permit) = permit else { return false };
+                put.await.is_ok()
+            }
+        });
+        arrivals.assert_goodput(PUT_TIME, successes, "the puts of clients");
+    }
+}

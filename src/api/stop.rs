@@ -3,13 +3,12 @@
 //! The stop of some work belongs to its [`Fence`]. So every guard and every loop that is made
 //! through the fenced handle of that work sees the stop too.
 
-use std::future::{Future, pending, poll_fn};
+use std::future::{Future, pending};
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 
 use futures_util::FutureExt;
-use futures_util::future::select_all;
+use futures_util::future::{Either, select, select_all};
 
 use crate::api::call::{BackgroundTask, Notice};
 use crate::api::retry::pause;
@@ -226,15 +225,22 @@ pub(crate) async fn run_unless<T, U>(
     event: impl Future<Output = U>,
     steps: impl Future<Output = T>,
 ) -> Result<T, U> {
-    let mut event = pin!(event);
-    let mut steps = pin!(steps);
-    poll_fn(|context| {
-        // Poll `event` first, so that `steps` never runs after the event has happened. The event
-        // can be the loss of a lock, for example. `future::select` does not promise an order.
-        if let Poll::Ready(output) = event.as_mut().poll(context) {
-            return Poll::Ready(Err(output));
-        }
-        steps.as_mut().poll(context).map(Ok)
-    })
-    .await
+    // Poll `event` first, so that `steps` never runs after the event has happened. The event can be
+    // the loss of a lock, for example.
+    match select(pin!(event), pin!(steps)).await {
+        Either::Left((output, _)) => Err(output),
+        Either::Right((output, _)) => Ok(output),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The library and the simulator rely on this order of `select`, which its documentation omits.
+    #[test]
+    fn steps_never_run_after_the_event() {
+        let steps = async { unreachable!("the event has happened") };
+        assert_eq!(run_unless::<(), _>(async { 7 }, steps).now_or_never(), Some(Err(7)));
+    }
 }

@@ -415,7 +415,7 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     while non_reader.link.wants_input() {
         frames += 1;
         assert!(frames < MAX_WINDOW_BYTES as u64 / 8, "the link reads without a limit");
-        non_reader.send(&lookup(frames, read));
+        non_reader.send(&lookup(frames, read.clone()));
         assert!(non_reader.link.poll_closed(context).is_pending());
     }
     let other = LocalConnector::new(move || server.accept("b", Access::all()));

@@ -9,7 +9,7 @@ const SOURCES: &str = "crates/quorate-sim/src/";
 /// The modules, lowest layer first. Except in unit tests, a module may use only lower layers.
 ///
 /// A module that is not listed belongs to the folder that contains it. The public API ends with
-/// `cluster`, so it cannot depend on the workloads and scenarios of this repository.
+/// `cluster`, so it cannot depend on the workloads of this repository.
 const LAYERS: &[&str] = &[
     "rng",
     "faults",
@@ -38,8 +38,6 @@ const LAYERS: &[&str] = &[
     "selftest/operator",
     "selftest/run",
     "selftest",
-    "script",
-    "scenarios",
 ];
 
 /// Returns the position in [`LAYERS`] of the module to which a path belongs.

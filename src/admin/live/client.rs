@@ -204,7 +204,7 @@ impl Admin {
                     writer.flush().map_err(write_failed)?;
                     return Ok(Rescue { backup, lost_keys, is_history_lost });
                 }
-            })
+            });
         }
     }
 

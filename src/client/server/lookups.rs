@@ -68,7 +68,7 @@ impl ServedClient {
         }
     }
 
-    /// Waits for an event. A wait does not use `run_scan`, which would block the long reads.
+    /// Waits for an event. A wait does not take `scan_lock`, which would block the long reads.
     pub(super) async fn wait_for(&self, event: ChangeWait) -> Result<Response> {
         let scope = self.store.scope();
         match event {
@@ -121,7 +121,7 @@ impl ServedClient {
         &self,
         lookup: impl Future<Output = Result<T>>,
     ) -> impl Future<Output = Result<Response>> {
-        Box::pin(async move { self.run_scan(lookup).await.map(T::into_response) })
+        Box::pin(async move { self.scan_lock.run(lookup).await.map(T::into_response) })
     }
 
     fn check_wait_queue(&self, query: &TurnQuery) -> Result<()> {

@@ -14,7 +14,6 @@ mod watchers;
 use std::fmt;
 use std::sync::Arc;
 
-use async_lock::Semaphore;
 use bytes::Bytes;
 
 pub(crate) use self::connected::ConnectedClients;
@@ -199,7 +198,7 @@ impl ClientServer {
             presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
             name,
             server: Arc::clone(&self.shared),
-            scan_permit: Semaphore::new(1),
+            scan_lock: tasks::ScanLock::default(),
             hand_overs: Arc::default(),
             workers: Mutex::default(),
             ponged_at: Mutex::new(now),
@@ -236,9 +235,7 @@ struct ServedClient {
     /// A handle that is restricted to the client's access rights.
     store: Store,
     server: Arc<ClientServerShared>,
-    /// Lets the link run one long read (a scan) at a time, because each scan collects its result in
-    /// memory. The `Mutex` of `async_lock` reads the real clock, which a simulation cannot repeat.
-    scan_permit: Semaphore,
+    scan_lock: tasks::ScanLock,
     /// Each wait of this client for a hand-over has a clone, which counts them.
     hand_overs: Arc<()>,
     /// The workers that have waited for a hand-over on this link.
@@ -282,7 +279,7 @@ impl ServedClient {
         }
         match steps {
             Steps::Done(response) => Ok(response),
-            steps @ Steps::Left(_) => Box::pin(self.run_scan(steps.complete())).await,
+            steps @ Steps::Left(_) => Box::pin(self.scan_lock.run(steps.complete())).await,
         }
     }
 
@@ -293,13 +290,7 @@ impl ServedClient {
     ) -> R {
         // A larger response becomes an error before its values are read.
         let bytes = bytes.min(max_response_bytes(self.store.backend_limits().max_request_bytes));
-        self.run_scan(self.large_response.respond(bytes, produce)).await
-    }
-
-    /// Waits until no other scan of the link runs, and then runs `scan`.
-    async fn run_scan<R>(&self, scan: impl Future<Output = R>) -> R {
-        let _permit = self.scan_permit.acquire().await;
-        scan.await
+        self.scan_lock.run(self.large_response.respond(bytes, produce)).await
     }
 
     fn ponged_at(&self) -> Instant {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::waker_set::WakerSet;
 use crate::client::frame::MemberMessage;
 use crate::mvcc::watch::NotifierQueue;
 
@@ -99,11 +100,61 @@ impl LinkTasks {
     }
 }
 
+/// Lets a link run only one long read (a scan) at a time, because each scan collects its result in
+/// memory.
+///
+/// The semaphore of `async_lock` can starve a waiter, and its mutex reads the real clock. Both call
+/// wakers under a lock, which [`WakerSet`] must not.
+#[derive(Default)]
+pub(super) struct ScanLock {
+    is_taken: AtomicBool,
+    waiting: Arc<WakerSet>,
+}
+
+/// Releases the `ScanLock` when it is dropped.
+struct ScanGuard<'a>(&'a ScanLock);
+
+impl ScanLock {
+    /// Waits until no other scan of the link runs, and then runs `scan`.
+    pub(super) async fn run<R>(&self, scan: impl Future<Output = R>) -> R {
+        let try_take = || !self.is_taken.swap(true, Ordering::SeqCst);
+        self.waiting.wait_until(try_take).await;
+        let _guard = ScanGuard(self);
+        scan.await
+    }
+}
+
+impl Drop for ScanGuard<'_> {
+    fn drop(&mut self) {
+        self.0.is_taken.store(false, Ordering::SeqCst);
+        WakerSet::wake(&self.0.waiting);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::pending;
 
     use super::*;
+    use crate::api::call::yield_now;
+
+    #[test]
+    fn scans_run_in_the_order_of_their_arrival() {
+        let lock = Arc::new(ScanLock::default());
+        let mut tasks = LinkTasks::default();
+        for id in 1..=5 {
+            let lock = Arc::clone(&lock);
+            tasks.spawn(id, 0, async move {
+                lock.run(yield_now()).await;
+                MemberMessage::Reply { id, response: crate::requests::Response::Done }
+            });
+        }
+        let ids = (0..100).filter_map(|_| match tasks.poll_next() {
+            Some(MemberMessage::Reply { id, .. }) => Some(id),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(ids), [1, 2, 3, 4, 5]);
+    }
 
     #[test]
     fn a_cancelled_task_frees_its_request_although_its_poll_is_queued() {

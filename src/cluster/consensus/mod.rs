@@ -33,7 +33,8 @@
 //!   durable.
 //! - R5: Do not use the crate's lease-based reads. They can be stale.
 //! - R6: Never use the number of a read round twice (`read_rounds.rs`), and pass no read request
-//!   to the crate. A read round confirms the leader before a member serves reads.
+//!   to the crate. A read round confirms the leader before a member serves reads. The crate would
+//!   send heartbeats for each read, and each response lets the leader exceed `max_inflight_msgs`.
 //! - R7: A leader that a configuration change demotes or removes steps down before the change is
 //!   applied. The crate would let a removed leader send heartbeats and drop every proposal.
 //! - R8: Apply a configuration change before advancing the applied index past it. Otherwise the

@@ -345,7 +345,7 @@ where
         overdue.await;
         match options.overdue {
             OverdueAction::DropTenure if control.stage() != TenureStage::Waiting => {
-                log.dropped_work(options.grace)
+                log.dropped_work(options.grace);
             }
             OverdueAction::DropTenure => {}
             OverdueAction::AwaitTenure => contact_lost(store).await,

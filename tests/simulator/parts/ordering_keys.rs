@@ -3,7 +3,7 @@
 use quorate::Revision;
 use quorate::queue::JobState;
 use quorate_sim::check::jobs::JobName;
-use quorate_sim::check::jobs::ordering::{OrderedJob, OrderingKeyHistory, OrderedClaim};
+use quorate_sim::check::jobs::ordering::{OrderedClaim, OrderedJob, OrderingKeyHistory};
 
 /// Enqueues the jobs "a" and "b", and claims the jobs in `claims`, which then have `state`.
 fn check(coalesces: bool, claims: &str, state: JobState) -> Result<(), String> {

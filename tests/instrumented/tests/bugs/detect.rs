@@ -147,7 +147,7 @@ impl Bug {
     }
 
     /// Asserts that the bug makes a scenario of the simulator fail.
-    pub fn fails_unit_test(&self, test: fn()) {
+    pub fn fails_scenario(&self, test: fn()) {
         assert!(with_bug(self.0, test).is_err(), "the test passes despite the bug");
     }
 }

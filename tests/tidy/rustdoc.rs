@@ -242,7 +242,9 @@ fn is_public_item(
                 (None, _) => is_type_exported,
             }
         }
-        // Macros define public items, such as the ids and the settings.
+        // The requests of handles are internal.
+        Some(Item::Macro(item)) if item.mac.path.is_ident("requests") => false,
+        // Other macros define public items, such as the ids and the settings.
         Some(Item::Macro(item)) => node_in_line([&item.mac], line).is_some(),
         _ => false,
     }

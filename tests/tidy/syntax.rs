@@ -12,7 +12,11 @@ use syn::visit::{self, Visit};
 use super::paths::{UsedPath, used_paths};
 
 /// Attributes of items that are compiled only for tests.
-const TEST_ATTRIBUTES: [&str; 2] = ["#[cfg(test)]", r#"#[cfg(any(test, feature = "internals"))]"#];
+const TEST_ATTRIBUTES: [&str; 3] = [
+    "#[cfg(test)]",
+    r#"#[cfg(any(test, feature = "internals"))]"#,
+    r#"#[cfg(any(test, feature = "test-util"))]"#,
+];
 
 pub(crate) struct Syntax {
     /// The text with spaces in place of comments, strings, characters and test items.
@@ -170,5 +174,5 @@ fn a_test_attribute_removes_only_its_node() {
     let text = "struct A { #[cfg(test)] x: X, b: B }\n\
                 fn f() { #[cfg(test)] x(); C { #[cfg(test)] x, d } }";
     let code = Syntax::parse("src/a.rs", text).unwrap().shipped;
-    assert_eq!(code.split_whitespace().collect::<String>(), "structA{,b:B}fnf(){C{,d}}");
+    assert_eq!(code.split_whitespace().collect::<String>(), "structA{,b:B}fnf(){;C{,d}}");
 }

@@ -16,8 +16,8 @@
 //! 10. The last value of an ordering key is the last one that is claimed.
 //!
 //! `check/replay/jobs.rs` checks invariants 1 and 2 for each log entry, and `ordering.rs` checks
-//! the last three. `calls.rs` compares what producers and consumers observe with the model's history
-//! of each job.
+//! the last three. `calls.rs` compares what producers and consumers observe with the model's
+//! history of each job.
 
 mod calls;
 mod keys;

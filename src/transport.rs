@@ -278,7 +278,7 @@ impl Inbox {
     /// # }
     /// ```
     pub fn address(&self) -> String {
-        self.receiver.upgrade().map(|receiver| receiver.address()).unwrap_or_default()
+        self.receiver.upgrade().map_or_default(|receiver| receiver.address())
     }
 
     /// Returns the size of the largest envelope that the transport must carry, in bytes.

@@ -16,7 +16,7 @@ permissions:
 env:
   # Warnings are errors, so a new release of Rust must not change the result. A `rust-toolchain`
   # file would also bind the users of a clone. Change the container of `linux` with this version.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
   CARGO_INCREMENTAL: 0
 
 defaults:
@@ -29,7 +29,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The checks with real clients unpack packages of Debian 12.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # By default, Docker denies the user namespaces and the mounts that `.ci/full` needs.
       options: --privileged
     timeout-minutes: 360
@@ -41,7 +41,7 @@ jobs:
       - name: Install the tools
         run: |
           apt-get update
-          apt-get install --yes npm python3-pip python3-venv
+          apt-get install --yes python3-pip python3-venv
           rustup component add clippy rustfmt
           # The checkout belongs to the user of the runner, and the container runs as root.
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -50,6 +50,10 @@ jobs:
         run: .ci/run
       - if: github.event_name == 'schedule'
         uses: mamba-org/setup-micromamba@v2
+      - if: github.event_name == 'schedule'
+        uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - if: github.event_name == 'schedule'
         run: .ci/full
 
@@ -88,25 +92,12 @@ jobs:
       - if: runner.os != 'Windows'
         run: cargo build --locked -p quorate-etcd
 
-  oldest-rust:
-    name: Rust 1.89
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    env:
-      # The `rust-version` in `Cargo.toml`.
-      RUSTUP_TOOLCHAIN: 1.89.0
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - uses: Swatinem/rust-cache@v2
-      - run: .ci/build-published
-
   miri:
     name: Miri
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     env:
-      RUSTUP_TOOLCHAIN: nightly-2026-04-01
+      RUSTUP_TOOLCHAIN: nightly-2026-12-01
       # The property tests read their earlier failures from files.
       MIRIFLAGS: -Zmiri-disable-isolation
     steps:

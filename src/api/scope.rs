@@ -125,7 +125,7 @@ impl Scope {
 
     /// Returns the access in encoded form, so that it can be part of a map's key.
     pub(super) fn encoded_access(&self) -> Bytes {
-        self.access().map(|access| access.encode()).unwrap_or_default()
+        self.access().map_or_default(|access| access.encode())
     }
 
     /// Fails unless the handle may read `full_range`, whose keys must already include the prefix.
@@ -151,8 +151,7 @@ impl Scope {
     /// Returns the conditions that the state machine checks before it applies a command of the
     /// handle. A lease is granted and renewed without the fences.
     pub(super) fn restriction(&self, command: &Command) -> Restriction {
-        let mut restriction =
-            self.access().map(|access| access.restriction(command)).unwrap_or_default();
+        let mut restriction = self.access().map_or_default(|access| access.restriction(command));
         if !matches!(command, Command::Grant { .. } | Command::Renew { .. }) {
             restriction.fences.extend(self.fences().map(|fence| fence.identity.clone()));
         }

@@ -130,7 +130,7 @@ pub(crate) fn check_not_own_lock(store: &Store, key: impl FnOnce() -> Bytes) -> 
     if Sharing::of(&key).is_none_or(|sharing| sharing.holders(keys) > held.len()) {
         return Ok(());
     }
-    let name = ReservedKey::parse(&key).map(|parsed| parsed.name).unwrap_or_default();
+    let name = ReservedKey::parse(&key).map_or_default(|parsed| parsed.name);
     Err(Error::invalid(format!(
         "this call uses the store of a guard of \"{}\", and would wait for that guard: a lock is \
          not re-entrant, so pass the guard on instead",

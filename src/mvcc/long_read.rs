@@ -152,7 +152,7 @@ impl<R: ReadInSteps> LongRead<R> {
 
 impl<R: ReadInSteps> NeedsValues for LongRead<R> {
     fn missing(&self) -> Vec<KeyValue> {
-        self.started.as_ref().map(|started| started.progress.missing()).unwrap_or_default()
+        self.started.as_ref().map_or_default(|started| started.progress.missing())
     }
 
     fn provide(&mut self, whole: Vec<KeyValue>) {

@@ -217,7 +217,7 @@ impl ScanVisitor<'_> {
         let query = self.query;
         let needed = self.needed_matches();
         let live = leaf.selected_records(slots, self.at, self.reserved);
-        let mut records = SmallVec::<[&Record; LEAF_SLOTS]>::new();
+        let mut records = SmallVec::<&Record, LEAF_SLOTS>::new();
         match self.order {
             Order::Ascending => records.extend(live),
             Order::Descending => records.extend(live.rev()),

@@ -39,7 +39,7 @@ impl CallerState {
     pub fn unique_number(&self, least: u64) -> u64 {
         let next = |last: u64| last.saturating_add(1).max(least);
         let update = |last| Some(next(last));
-        let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+        let last = self.last_number.try_update(Ordering::Relaxed, Ordering::Relaxed, update);
         // `update` never returns `None`, and both `Ok` and `Err` contain the previous number.
         next(last.unwrap_or_else(|last| last))
     }

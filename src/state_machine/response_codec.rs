@@ -172,7 +172,7 @@ pub(super) mod tests {
     /// Checks the encoding of a response. The scripts call this for every entry.
     pub(in crate::state_machine) fn check_encoding(response: &CommandResponse) {
         let is_deferred = response.data_bytes() == usize::MAX;
-        assert_eq!(round_trip(response).ok().as_ref(), Some(response).filter(|_| !is_deferred));
+        assert_eq!(round_trip(response).ok().as_ref(), (!is_deferred).then_some(response));
     }
 
     #[test]

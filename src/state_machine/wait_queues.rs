@@ -243,7 +243,7 @@ impl WaitQueues {
     /// Returns the turn of an entry. An unfinished command grants no turn: the caller could not
     /// read the last writes of the previous holder yet.
     fn turn(&self, query: &TurnQuery, is_unfinished: bool) -> Turn {
-        let queue = self.queue_of(&query.key).map(IndexedQueue::as_shared).unwrap_or_default();
+        let queue = self.queue_of(&query.key).map_or_default(IndexedQueue::as_shared);
         let is_holder = match query.token {
             None => queue.waiters.is_empty() && queue.has_room_for(&query.key),
             Some(token) => match queue.entries.get(&query.key) {
@@ -385,7 +385,7 @@ impl StateMachine {
     /// Describes the wait queue in `directory`, with up to `max_holders` of its holders.
     pub fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {
         let queue = self.state.leases.wait_queues.queues.get(directory);
-        let queue = queue.map(IndexedQueue::as_shared).unwrap_or_default();
+        let queue = queue.map_or_default(IndexedQueue::as_shared);
         let first_holders = queue.holders.iter().take(max_holders).map(|(_, key)| key.clone());
         QueueSummary {
             first_holders: first_holders.collect(),

@@ -57,7 +57,7 @@ fn cut_off_leader<T, F: Future<Output = quorate::Result<T>> + Unpin>(
         let mut files = segments(&dir).into_iter().filter_map(|path| fs::read(path).ok());
         files.any(|bytes| {
             // The text can span two sectors, each of which ends with a footer.
-            let content = bytes.chunks_exact(512).map(|sector| &sector[..496]);
+            let content = bytes.as_chunks::<512>().0.iter().map(|sector| &sector[..496]);
             String::from_utf8_lossy(&Vec::from_iter(content).concat()).contains("uncommitted")
         })
     });

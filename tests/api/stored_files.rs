@@ -141,7 +141,6 @@ impl FixtureCopy {
 }
 
 impl Drop for FixtureCopy {
-    #[expect(clippy::print_stderr, reason = "explains any failure of a test")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("format 1 is frozen, so a changed encoding needs a new format");

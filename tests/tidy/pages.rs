@@ -25,6 +25,7 @@ const UNTESTED_RULES: &[(&str, &str)] = &[
 ];
 
 /// Rule families that are implemented completely, with the ranges of their rule numbers.
+#[expect(clippy::single_range_in_vec_init, reason = "a family can have several ranges")]
 const COMPLETE_FAMILIES: &[(&str, &[RangeInclusive<u32>])] = &[
     ("DM", &[1..=18]),
     ("SEL", &[1..=13]),

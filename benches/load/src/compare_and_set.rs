@@ -53,7 +53,7 @@ impl CompareAndSetTarget {
     }
 
     fn after_read(&self, read: &GetResponse) -> CompareAndSetStep {
-        self.write(read.kv.as_ref().map(KeyValue::mod_revision).unwrap_or_default())
+        self.write(read.kv.as_ref().map_or_default(KeyValue::mod_revision))
     }
 }
 

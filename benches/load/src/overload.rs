@@ -97,7 +97,7 @@ impl Method {
             }
             Self::TxnLoop => loop {
                 let kv = store.get(KEY).serializable().await?.kv;
-                let seen = kv.as_ref().map(KeyValue::mod_revision).unwrap_or_default();
+                let seen = kv.as_ref().map_or_default(KeyValue::mod_revision);
                 let next = next_value(decode(kv.as_ref().map(KeyValue::value)), work).await;
                 let if_unchanged = store.txn().when(Compare::mod_revision(KEY).equals(seen));
                 if if_unchanged.then(Op::put(KEY, next)).await?.succeeded() {

@@ -2,7 +2,7 @@
 """Shows what the clients for Node.js and Python, and etcdctl, do with one member.
 
 Checks each row of docs/reference/etcd-clients.md. With `--server` set to an etcd, it checks etcd's column.
-Needs pip and npm. Takes about 70 s, of which it waits 60 s for a lease.
+Needs pip and Node.js 26. Takes about 70 s, of which it waits 60 s for a lease.
 """
 
 import asyncio

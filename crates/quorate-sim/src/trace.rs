@@ -136,7 +136,7 @@ impl Trace {
     /// Returns the text of the events since the last call.
     #[cfg(feature = "selftest")]
     pub fn take_lines(&mut self) -> Vec<String> {
-        self.lines.as_mut().map(std::mem::take).unwrap_or_default()
+        self.lines.as_mut().map_or_default(std::mem::take)
     }
 
     /// Sets the address of a member when it has opened. The trace needs the address to decode the
@@ -208,7 +208,7 @@ impl Trace {
     #[cfg(feature = "selftest")]
     pub fn text(&self, event: &TraceEvent) -> String {
         let line = TraceLine { names: MemberNames(&self.members), at: 0, event }.to_string();
-        line.trim_start().split_once(' ').map(|(_, text)| text.to_owned()).unwrap_or_default()
+        line.trim_start().split_once(' ').map_or_default(|(_, text)| text.to_owned())
     }
 
     /// Returns the contents of an envelope as text.
@@ -391,7 +391,6 @@ fn describe_search(message: &SearchMessage) -> String {
         (false, true) => format!("open cluster {}", sender.cluster),
         (false, false) => format!("cluster {}", sender.cluster),
     };
-    let leader =
-        sender.leader.as_ref().map(|address| format!(", leader at {address}")).unwrap_or_default();
+    let leader = sender.leader.as_ref().map_or_default(|address| format!(", leader at {address}"));
     format!("{kind}: {data}{leader}{}", details.unwrap_or_default())
 }

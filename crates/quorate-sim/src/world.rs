@@ -347,7 +347,7 @@ impl World {
     pub(super) fn local_now(&self, position: usize) -> Instant {
         let clock = match self.machines.get(position) {
             Some(node) => node.clock,
-            None => self.clients.get(position).map(|client| client.clock).unwrap_or_default(),
+            None => self.clients.get(position).map_or_default(|client| client.clock),
         };
         clock.at(self.cx.now)
     }

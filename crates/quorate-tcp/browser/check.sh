@@ -2,14 +2,14 @@
 # check.sh PROGRAMS DIR [CHECK...]: lints the dashboard and its browser tests, and runs the tests.
 #
 # PROGRAMS is the folder in which Cargo has built `quorate` and the example `overview`. The tools
-# and the screenshots go into DIR. Needs `chromium`, pip and npm.
+# and the screenshots go into DIR. Needs `chromium`, pip and Node.js 26.
 set -euo pipefail
 programs=$(realpath "$1")
 dir=$(realpath -m "$2")
 cd "$(dirname "$0")"
 
-python_tools=(playwright==1.56.0 mypy==2.5.0)
-node_tools=(typescript@7.1.2 @biomejs/biome@2.6.12)
+python_tools=(playwright==1.66.1 mypy==2.5.0)
+node_tools=(typescript@7.1.2 @biomejs/biome@2.6.13)
 tools=$dir/tools
 versions="${python_tools[*]} ${node_tools[*]}"
 if [[ ! -e $tools/installed || $(<"$tools/installed") != "$versions" ]]; then

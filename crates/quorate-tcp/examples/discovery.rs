@@ -84,7 +84,7 @@ fn follow_settings(cache: &TypedCache<Settings>) -> quorate::Result<watch::Recei
     let (sender, settings) = watch::channel(Settings::default());
     let subscription = cache.on_change(move |_key, decoded| match decoded {
         Ok(stored) => {
-            sender.send_replace(stored.map(|stored| stored.value).unwrap_or_default());
+            sender.send_replace(stored.map_or_default(|stored| stored.value));
         }
         Err(error) => tracing::warn!(%error, "keeping the previous settings"),
     })?;

@@ -123,8 +123,7 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + 
             let show = |member: &MemberInfo| {
                 let is_leader = list.leader == Some(member.id);
                 let role = if is_leader { "raft-leader".into() } else { member.role.to_string() };
-                let delay =
-                    member.promotion_delay.map(|why| format!(" ({why})")).unwrap_or_default();
+                let delay = member.promotion_delay.map_or_default(|why| format!(" ({why})"));
                 format!("\n  {} {} {} {role}{delay}", member.name, member.id, member.address)
             };
             let lines: String = list.members.iter().map(show).collect();

@@ -34,7 +34,7 @@ pub(super) fn read_entries(
     covered: Index,
     visit: &mut EntryVisitor<'_>,
 ) -> Result<()> {
-    let id = dirs.owner.map(|owner| owner.node).unwrap_or_default();
+    let id = dirs.owner.map_or_default(|owner| owner.node);
     let mut advance = |base: &mut SnapshotMetadata, entry: &Entry, is_committed| {
         if entry.index.get().checked_sub(1) == Some(base.index.get()) {
             if entry.kind == EntryKind::ConfChange {

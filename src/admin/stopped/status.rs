@@ -219,13 +219,13 @@ impl Inspector {
 
         let last = runs.last();
         let marks = &dirs.marks;
-        let hard_state = last.map(LogRun::hard_state).unwrap_or_default();
-        let last_index = last.map(LogRun::last).unwrap_or_default();
+        let hard_state = last.map_or_default(LogRun::hard_state);
+        let last_index = last.map_or_default(LogRun::last);
         let mut directory = DirectoryStatus {
             member: dirs.owner.map(|owner| owner.node),
             name: dirs.name.clone(),
             term: hard_state.term,
-            log_start: runs.first().map(LogRun::floor).unwrap_or_default(),
+            log_start: runs.first().map_or_default(LogRun::floor),
             committed: hard_state.commit.min(last_index),
             last_index,
             is_log_cut: last.is_none_or(|run| run.is_cut_by_corruption),

@@ -194,7 +194,7 @@ fn condition(condition: &CompareCondition) -> String {
 }
 
 fn describe_range(range: &KeyRange) -> String {
-    let end = range.end().map(quote).unwrap_or_default();
+    let end = range.end().map_or_default(quote);
     range.single().map_or_else(|| format!("{}..{end}", quote(range.start())), quote)
 }
 

@@ -131,7 +131,7 @@ impl Transaction {
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn mod_revision(&mut self, key: impl IntoBytes) -> Result<Revision> {
         let key = self.store.scope().full_key(key.into_bytes())?;
-        Ok(self.read_key(key).await?.map(|kv| kv.mod_revision()).unwrap_or_default())
+        Ok(self.read_key(key).await?.map_or_default(|kv| kv.mod_revision()))
     }
 
     /// Returns the lease of a key, including the writes of this transaction.
@@ -384,7 +384,7 @@ impl Transaction {
     async fn read_key(&mut self, key: Bytes) -> Result<Option<KeyValue>> {
         let request = self.store.get(self.store.scope().strip_key(&key));
         let kv = self.read(request.at(self.revision).serializable()).await?.kv;
-        self.reads.insert(key, kv.as_ref().map(KeyValue::mod_revision).unwrap_or_default());
+        self.reads.insert(key, kv.as_ref().map_or_default(KeyValue::mod_revision));
         Ok(kv)
     }
 
@@ -418,7 +418,7 @@ impl Transaction {
                 return Err(mismatch_error());
             };
             let kv = page.kvs.first();
-            self.reads.insert(key, kv.map(KeyValue::mod_revision).unwrap_or_default());
+            self.reads.insert(key, kv.map_or_default(KeyValue::mod_revision));
         }
         Ok(())
     }

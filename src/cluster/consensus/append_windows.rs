@@ -201,7 +201,7 @@ impl AppendWindows {
     /// Sends the appends for which the windows have room. No `Ready` may be pending.
     pub(super) fn fill(&mut self, raft: &mut Raft<LogView>) {
         self.windows.retain(|id, _| follower(raft, *id).is_some());
-        let ids: SmallVec<[u64; 8]> = raft.prs().iter().map(|(id, _)| *id).collect();
+        let ids: SmallVec<u64, 8> = raft.prs().iter().map(|(id, _)| *id).collect();
         for id in ids {
             while self.prepare_append(raft, id) {
                 raft.send_append(id);

@@ -48,7 +48,7 @@ impl NewMember {
             search.generation,
         );
         let request_id = request.as_ref().map(|request| request.request_id);
-        let data = request.map(|request| request.data).unwrap_or_default();
+        let data = request.map_or_default(|request| request.data);
         Self { plan: MemberPlan { data, ..plan }, view: ClusterView::default(), request_id }
     }
 
@@ -131,7 +131,7 @@ impl Creation {
         serving.cx = serving.cx.for_new_member(identity, peers);
         serving.disk.is_directory_lost = false;
 
-        let metadata = snapshot.as_ref().map(|file| file.metadata.clone()).unwrap_or_default();
+        let metadata = snapshot.as_ref().map_or_default(|file| file.metadata.clone());
         let hard_state = HardState::after(&metadata);
         let log = StoredLog { hard_state, metadata, snapshot, ..StoredLog::default() };
         let mut replica = RaftReplica::new(serving, log, seed)?;

@@ -605,7 +605,7 @@ impl<'a> SearchHandler<'a> {
     /// Redirects a silent member's messages to the address from which it has just sent `report`.
     fn learn_route(&mut self, from: &Contact, report: &NodeReport) {
         let Some(MemberIdentity { node: id, incarnation, boot }) = report.member else { return };
-        let announced = self.members.get(id).map(|member| member.boot).unwrap_or_default();
+        let announced = self.members.get(id).map_or_default(|member| member.boot);
         let peer = self.cx.peers.by_id.get(&id);
         if self.cx.settings.autopilot
             && self.stage.is_member()

@@ -130,7 +130,7 @@ impl Core {
         CheckStatus {
             divergence_alarm: self.serving.is_diverged()
                 || checks.is_some_and(|checks| checks.has_alarm),
-            checked_index: checks.map(|checks| checks.passed).unwrap_or_default(),
+            checked_index: checks.map_or_default(|checks| checks.passed),
             incomplete: self.serving.cx.counters.incomplete_checks,
         }
     }

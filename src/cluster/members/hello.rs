@@ -294,8 +294,7 @@ impl<'a> HelloHandler<'a> {
             self.cx.peers.adopt(&hello.view);
         }
         self.cx.update_peers(self.machine.members());
-        let announced =
-            self.machine.members().get(from).map(|member| member.boot).unwrap_or_default();
+        let announced = self.machine.members().get(from).map_or_default(|member| member.boot);
         let is_moving = hello.claims_address && hello.boot != announced;
         let Some(peer) = self.cx.peers.by_id.get_mut(&from) else { return };
         peer.greeted_boot = Some(hello.boot);

@@ -100,7 +100,7 @@ impl<'a> ReportedMembers<'a> {
         let ServingState { cx, machine, disk, .. } = self.serving;
         let build =
             |replica: &RaftReplica| replica.health.report(cx, machine, &replica.consensus, disk);
-        self.report.get_or_init(|| self.replica.map(build).unwrap_or_default())
+        self.report.get_or_init(|| self.replica.map_or_default(build))
     }
 
     pub fn list(&self) -> MemberList {

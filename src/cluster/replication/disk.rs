@@ -291,7 +291,7 @@ impl DiskState {
     /// Returns the time that this disk needs for a sync, or for which it has hung so far.
     pub fn sync_time(&self, cx: &Context) -> Duration {
         let hung_for = |since| cx.now.since(since) + timeouts::SLOW_DISK.of(cx.settings.election);
-        self.syncs.sync_time().max(self.overdue_since.map(hung_for).unwrap_or_default())
+        self.syncs.sync_time().max(self.overdue_since.map_or_default(hung_for))
     }
 
     /// Returns the room that a majority of the members has.

@@ -108,7 +108,7 @@ pub struct CoreInspector<'a> {
 impl<'a> CoreInspector<'a> {
     /// Returns the last committed entry that member `id` is known to have acknowledged.
     pub fn acknowledged_by(&self, id: NodeId) -> Index {
-        self.serving.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
+        self.serving.cx.peers.by_id.get(&id).map_or_default(|peer| peer.acknowledged.0)
     }
 
     /// Returns the newest view (list of members) that this member has accepted.
@@ -158,12 +158,12 @@ impl<'a> CoreInspector<'a> {
 
     /// Returns the configuration that consensus uses. The state machine may still lag.
     pub fn active_conf(&self) -> ConfState {
-        self.replica.map(|replica| replica.consensus.active_conf()).unwrap_or_default()
+        self.replica.map_or_default(|replica| replica.consensus.active_conf())
     }
 
     /// Returns the last log index that was reported as durable on this member.
     pub fn persisted_index(&self) -> Index {
-        self.replica.map(|replica| replica.consensus.status().persisted).unwrap_or_default()
+        self.replica.map_or_default(|replica| replica.consensus.status().persisted)
     }
 
     /// Returns the number of ticks until this member may vote for another leader.

@@ -218,7 +218,7 @@ impl Peers {
             // After a healing, the state of the former member remains until a snapshot arrives.
             // That state can be from another history.
             let known = members.get(self.address.node).and(members.get(member.id));
-            peer.announced_boot = known.map(|member| member.boot).unwrap_or_default();
+            peer.announced_boot = known.map_or_default(|member| member.boot);
             peer.has_closed = known.is_some_and(Member::has_closed);
         }
     }
@@ -440,7 +440,7 @@ impl Peers {
             return;
         }
         let peer = self.by_id.get(&to);
-        let boot = peer.map(|peer| peer.announced_boot).unwrap_or_default();
+        let boot = peer.map_or_default(|peer| peer.announced_boot);
         let incarnation = peer.and_then(|peer| peer.incarnation);
         if incarnation.is_none() && !matches!(body, EnvelopeBody::Hello(_)) {
             // An invited member accepts only hellos until it is bound to its data directory.

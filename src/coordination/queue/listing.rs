@@ -347,7 +347,7 @@ impl QueueReader {
 
         // The smallest id that is greater than `after` is that id with a zero byte appended.
         let all = self.range(state);
-        let first = after.map(|id| format!("{id}\0")).unwrap_or_default();
+        let first = after.map_or_default(|id| format!("{id}\0"));
         let start = [all.start(), first.as_bytes()].concat();
         let rest = &start[..]..all.end().expect("the range of a state has an end");
         let page = self.context.run(self.context.store.range(rest).limit(limit)).await?;

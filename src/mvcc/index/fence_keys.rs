@@ -26,11 +26,11 @@ const INLINE_FENCES: usize = super::tree::INNER_CHILDREN + 4;
 pub(super) struct FenceKeys {
     bytes: Vec<u8>,
     /// The end of each fence key in `bytes`.
-    ends: SmallVec<[usize; INLINE_FENCES]>,
+    ends: SmallVec<usize, INLINE_FENCES>,
     /// The length of the common prefix of all fence keys except the first.
     prefix_len: usize,
     /// `heads[i]` is the head of fence key `i + 1`. In ascending order.
-    heads: SmallVec<[u64; INLINE_FENCES]>,
+    heads: SmallVec<u64, INLINE_FENCES>,
 }
 
 /// Returns the length of the common prefix of `a` and `b`.

@@ -37,7 +37,7 @@ pub(super) enum KeyHistory {
 /// Several versions of a key, in ascending order.
 pub(super) enum VersionQueue {
     /// Up to `MAX_INLINE` versions, without a separate allocation. This suffices for most keys.
-    Inline(SmallVec<[Record; MAX_INLINE]>),
+    Inline(SmallVec<Record, MAX_INLINE>),
     /// More versions. A `VecDeque` lets GC remove the oldest versions without moving the others.
     Queue(VecDeque<Record>),
 }
@@ -171,7 +171,7 @@ impl KeyHistory {
 
     pub(super) fn get_mut(&mut self, at: usize) -> Option<&mut Record> {
         match self {
-            Self::One(record) => Some(record).filter(|_| at == 0),
+            Self::One(record) => (at == 0).then_some(record),
             Self::Several(queue) => match &mut **queue {
                 VersionQueue::Inline(inline) => inline.get_mut(at),
                 VersionQueue::Queue(queue) => queue.get_mut(at),

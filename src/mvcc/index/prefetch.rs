@@ -24,7 +24,7 @@ pub(super) const CACHE_LINE_BYTES: usize = 64;
 /// The number of cache lines of a record to prefetch. The processor streams the rest automatically.
 const RECORD_LINES: usize = 6;
 
-pub(in crate::mvcc) type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
+pub(in crate::mvcc) type Batch<T> = SmallVec<T, PREFETCH_KEYS>;
 
 impl Record {
     pub(in crate::mvcc) fn prefetch(&self) {

@@ -73,7 +73,7 @@ pub(super) fn disk_io(
 ) -> (LogStorage, SnapshotWorker) {
     let dirs = Arc::new(dirs);
     let log = LogStorage {
-        stats: wal.as_ref().map(Wal::stats).unwrap_or_default(),
+        stats: wal.as_ref().map_or_default(Wal::stats),
         wal: Arc::new(Mutex::new(wal)),
         snapshots: dirs.snapshots.clone(),
         staging: Staging::default(),

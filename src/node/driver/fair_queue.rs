@@ -203,7 +203,7 @@ impl FairQueue {
     pub(super) fn backlog_of(&self, id: &FlowId) -> WriteBacklog {
         let backlog =
             |flow: &WriteFlow| WriteBacklog { count: flow.writes.len(), bytes: flow.bytes };
-        self.flows.get(id).map(backlog).unwrap_or_default()
+        self.flows.get(id).map_or_default(backlog)
     }
 
     pub(super) fn len(&self) -> usize {

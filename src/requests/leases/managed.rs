@@ -245,7 +245,7 @@ impl ManagedLease {
             return false;
         }
         let later = |old: u64| (old & ENDED == 0).then(|| old.max(deadline_nanos(deadline)));
-        self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, later).is_ok()
+        self.deadline.try_update(Ordering::SeqCst, Ordering::SeqCst, later).is_ok()
     }
 
     /// Returns whether the lease has ended.
@@ -254,7 +254,7 @@ impl ManagedLease {
     pub fn has_ended(&self, now: Instant) -> bool {
         let is_due = |old: u64| old & ENDED == 0 && old <= now.nanos();
         let expire = |old| is_due(old).then_some(old | ENDED);
-        match self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, expire) {
+        match self.deadline.try_update(Ordering::SeqCst, Ordering::SeqCst, expire) {
             Ok(_) => true,
             Err(current) => current & ENDED != 0,
         }
@@ -264,7 +264,7 @@ impl ManagedLease {
     pub fn end(&self, now: Instant) {
         let ended = |old: u64| (old & ENDED == 0).then(|| old.min(deadline_nanos(now)) | ENDED);
         // If the lease has already ended, keep the time of its end.
-        let _ = self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, ended);
+        let _ = self.deadline.try_update(Ordering::SeqCst, Ordering::SeqCst, ended);
     }
 
     /// Ends the lease for its holder, and tells the agent to stop renewing it.

@@ -314,8 +314,7 @@ impl Membership {
             self.by_id.get_or_insert_with(id, || Member { id, ..Member::default() });
         }
 
-        let demoted =
-            self.pending.as_ref().map(|pending| pending.change.demoted()).unwrap_or_default();
+        let demoted = self.pending.as_ref().map_or_default(|pending| pending.change.demoted());
         for member in self.by_id.values_mut() {
             member.learner = !conf.is_voter(member.id);
             member.is_standby = conf.learners.contains(&member.id)

@@ -386,7 +386,7 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
         10 => MemberChange::Leave { id },
         11 => MemberChange::SetVoters { count: usize::from(text % 5) + 1 },
         14 => {
-            let old = members.get(id).map(|member| member.address.clone()).unwrap_or_default();
+            let old = members.get(id).map_or_default(|member| member.address.clone());
             MemberChange::SwapAddress { id, old, new: address }
         }
         _ => {

@@ -193,7 +193,7 @@ impl StateMachine {
             && self.mvcc.written() < max_written
             && (command.offer.is_none()
                 || self.jobs.worker(queue, lease).is_some_and(|worker| worker.has_free_slot()))
-            && let Some(id) = self.next_job_of(command).map(KeyBuffer::from_slice)
+            && let Some(id) = self.next_job_of(command).map(KeyBuffer::from)
             && let Some(job) = self.change_jobs(0, |step| step.claim(command, &id, bytes))
         {
             bytes += batch_bytes(&job.value);

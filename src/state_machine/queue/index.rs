@@ -27,7 +27,7 @@ use crate::state_machine::effect::{Effect, EffectLog};
 const EXPIRY_DELAY_MS: u64 = 1_000;
 
 /// The id of a job. A generated id needs no allocation.
-pub(super) type JobId = SmallVec<[u8; 24]>;
+pub(super) type JobId = SmallVec<u8, 24>;
 
 /// A time of the lease clock, and the position that orders the records with the same time.
 type Deadline = (u64, Position);
@@ -50,7 +50,7 @@ pub struct JobIndex {
     /// The start times of jobs. Unlike the other deadlines, they are times of the wall clock.
     starts: Deadlines,
     /// The keys of the claim records. A short key needs no allocation.
-    claims: BTreeMap<ClaimOrder, SmallVec<[u8; 64]>>,
+    claims: BTreeMap<ClaimOrder, SmallVec<u8, 64>>,
     allowance: ErrorAllowance,
     /// The sums of the counts of all queues.
     totals: QueueCounts,
@@ -179,7 +179,7 @@ impl JobIndex {
             self.deadlines_of(state).insert((deadline, stored.key.into()));
         }
         if let Some(claim) = stored.claim(state) {
-            self.claims.insert(claim, SmallVec::from_slice(stored.key));
+            self.claims.insert(claim, SmallVec::from(stored.key));
         }
         let queue = entry(&mut self.queues, job.queue);
         queue.counts.add(state, stored.record);

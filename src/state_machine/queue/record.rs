@@ -165,7 +165,7 @@ pub(super) fn all_jobs(queue: &[u8]) -> KeyRange {
 }
 
 /// A key that needs no allocation, unless it is unusually long.
-pub(super) type KeyBuffer = SmallVec<[u8; 96]>;
+pub(super) type KeyBuffer = SmallVec<u8, 96>;
 
 /// The directory of a queue and the id of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,7 +196,8 @@ impl<'a> JobKey<'a> {
 
     pub(super) fn buffered(self, part: JobPart) -> KeyBuffer {
         let name = part.name();
-        let mut key = KeyBuffer::from_elem(0, self.queue.len() + name.len() + self.id.len());
+        let mut key: KeyBuffer =
+            smallvec::from_elem(0, self.queue.len() + name.len() + self.id.len());
         let mut rest = &mut key[..];
         for piece in [self.queue, name, self.id] {
             rest.put_slice(piece);
@@ -418,9 +419,9 @@ impl JobRecord {
     pub(super) fn error_name(&self, id: &[u8]) -> JobId {
         match &self.options.ordering {
             Some(KeyOrdering { coalesces: true, joined_at: (revision, change), .. }) => {
-                JobId::from_slice(format!("~{:x}+{change:x}", revision.get()).as_bytes())
+                JobId::from(format!("~{:x}+{change:x}", revision.get()).as_bytes())
             }
-            _ => JobId::from_slice(id),
+            _ => JobId::from(id),
         }
     }
 

@@ -145,7 +145,7 @@ impl QueueTester {
             .into_iter()
             .find(|kv| JobKey::parse(kv.key()).unwrap().1 == JobPart::State(JobState::Claimed));
         let id = claim.as_ref().map(|kv| JobKey::parse(kv.key()).unwrap().0.id.to_vec());
-        let token = claim.as_ref().map(KeyValue::create_revision).unwrap_or_default();
+        let token = claim.as_ref().map_or_default(KeyValue::create_revision);
         ClaimRef { id: id.unwrap_or_default().into(), token, lease: LEASE }
     }
 

@@ -97,7 +97,7 @@ impl QueueWorkers {
     /// Replaces the failures of the job with this error name.
     pub(super) fn set_failures(&mut self, name: &[u8], record: Option<FailureRecord>) {
         self.failures.remove(name);
-        self.failures.extend(record.map(|record| (JobId::from_slice(name), record)));
+        self.failures.extend(record.map(|record| (JobId::from(name), record)));
     }
 
     pub(super) fn failures(&self, name: &[u8]) -> Option<&FailureRecord> {

@@ -212,7 +212,7 @@ impl MachineScriptRunner {
             let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else { continue };
             let id = job.id.escape_ascii();
             let record = JobRecord::of(kv);
-            let until = record.deadline(state).map(|at| format!(" until {at}")).unwrap_or_default();
+            let until = record.deadline(state).map_or_default(|at| format!(" until {at}"));
             writeln!(out, "job {id}: {state:?}{until}, {} failures", record.attempts)?;
         }
         Ok(out)
@@ -382,7 +382,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
             let requested_at = Index::new(args.next_pos().ok_or("finish needs an index")?.parse()?);
             Ok(Command::FinishChange { requested_at, refusal: None, secret: 0 })
         }
-        "open" => Ok(Command::OpenOrigin { name: args.next_pos().map(bytes).unwrap_or_default() }),
+        "open" => Ok(Command::OpenOrigin { name: args.next_pos().map_or_default(bytes) }),
         "set" => {
             let key = args.next_pos().map(bytes).ok_or("set needs a key")?;
             let value = args.next_pos().map(bytes);
@@ -480,7 +480,7 @@ fn format_job(response: JobResponse) -> String {
 }
 
 fn format_put(revision: Revision, prev: Option<&KeyValue>) -> String {
-    let before = prev.map(|prev| format!(", before: {prev:?}")).unwrap_or_default();
+    let before = prev.map_or_default(|prev| format!(", before: {prev:?}"));
     format!("put at revision {revision}{before}")
 }
 

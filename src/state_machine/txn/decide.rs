@@ -182,12 +182,12 @@ impl CompareCondition {
         Some(match &self.target {
             CompareTarget::Version(version) => record.map_or(0, Record::version).cmp(version),
             CompareTarget::CreateRevision(revision) => {
-                record.map(Record::create_revision).unwrap_or_default().cmp(revision)
+                record.map_or_default(Record::create_revision).cmp(revision)
             }
             CompareTarget::ModRevision(revision) => {
-                record.map(Record::main).unwrap_or_default().cmp(revision)
+                record.map_or_default(Record::main).cmp(revision)
             }
-            CompareTarget::Lease(lease) => record.map(Record::lease).unwrap_or_default().cmp(lease),
+            CompareTarget::Lease(lease) => record.map_or_default(Record::lease).cmp(lease),
             // A missing key has no value. No comparison with a value holds, not even `NotEqual`.
             CompareTarget::Value(_) | CompareTarget::Attribute(_) => return None,
         })

@@ -93,7 +93,7 @@ impl CatchUp {
             listed,
             wanted,
             next: base_end,
-            own_positions: base.map(PinnedHistory::positions).unwrap_or_default(),
+            own_positions: base.map_or_default(PinnedHistory::positions),
             own_end: base_end,
             is_resumed: false,
             lost: Vec::new(),

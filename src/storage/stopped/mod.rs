@@ -193,7 +193,7 @@ impl StoppedDirs {
         let unread = &mut run.start.clone();
         match wal::recover_prefix(&*self.vfs, &self.wal_dir, &owner, unread, covered, pass_on) {
             (_, Some(error)) if !run.is_cut_by_corruption || !is_corruption(&error) => Err(error),
-            (log, _) => Ok(log.map(|log| log.entries).unwrap_or_default()),
+            (log, _) => Ok(log.map_or_default(|log| log.entries)),
         }
     }
 

@@ -305,7 +305,7 @@ impl MemoryDisk {
 
     /// Returns the operations that were recorded since the last call.
     pub fn take_log(&self) -> Vec<String> {
-        self.state.lock().log.as_mut().map(std::mem::take).unwrap_or_default()
+        self.state.lock().log.as_mut().map_or_default(std::mem::take)
     }
 
     // ---- direct access to files, which bypasses `Vfs`

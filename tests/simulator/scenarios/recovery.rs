@@ -58,7 +58,7 @@ impl Scenario {
         let result = Arc::clone(&slowest);
         let cluster = self.cluster.clone();
         self.cluster.spawn(async move {
-            for number in 0_u64.. {
+            for number in 0..u64::MAX {
                 let clock = cluster.clock();
                 clock.sleep(SECOND * value_bytes / bytes_per_second).await;
                 let put = store.put(format!("key {number}"), vec![7; value_bytes as usize]);

@@ -142,7 +142,7 @@ impl<W: Write> BoltWriter<W> {
         }
         let data = entries.iter().flat_map(|(key, value)| [&key[..], &value[..]]);
         let parts: Vec<_> = std::iter::once(&elements[..]).chain(data).collect();
-        let first_key = entries.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        let first_key = entries.first().map_or_default(|(key, _)| key.clone());
         Ok(BoltChild { first_key, page: self.write_page(LEAF_PAGE, entries.len(), &parts)? })
     }
 

@@ -197,7 +197,7 @@ impl Services {
         let convert = |member: MemberInfo| {
             let key = client_urls_key(member.id);
             let urls = attributes.iter().find(|(other, _)| *other == key);
-            let urls = urls.map(|(_, urls)| String::from_utf8_lossy(urls)).unwrap_or_default();
+            let urls = urls.map_or_default(|(_, urls)| String::from_utf8_lossy(urls));
             pb::Member {
                 id: member.id.get(),
                 name: member.name,

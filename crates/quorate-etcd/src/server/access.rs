@@ -89,7 +89,7 @@ fn parse_origin(typed: &str) -> Result<String> {
 fn origin_of(url: &str) -> Option<String> {
     let url = Uri::try_from(url).ok()?;
     let host = url.host().filter(|host| !host.is_empty() && !host.contains('*'))?;
-    let port = url.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
+    let port = url.port_u16().map_or_default(|port| format!(":{port}"));
     Some(format!("{}://{host}{port}", url.scheme()?))
 }
 

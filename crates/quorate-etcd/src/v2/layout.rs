@@ -220,7 +220,7 @@ impl V2Node {
     pub(super) fn encode(&self) -> Bytes {
         let mark = if self.is_directory() { DIRECTORY_MARK } else { FILE_MARK };
         let action = self.action.map_or(NO_ACTION, V2Action::name);
-        let deadline = self.deadline_ns.map(|time| format!(" {time}")).unwrap_or_default();
+        let deadline = self.deadline_ns.map_or_default(|time| format!(" {time}"));
         let line = format!("{mark} {action} {} {}{deadline}\n", self.created, self.written_ns);
         [line.as_bytes(), self.value.as_deref().unwrap_or_default()].concat().into()
     }

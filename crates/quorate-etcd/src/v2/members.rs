@@ -86,7 +86,7 @@ async fn own_statistics(State(api): State<Arc<V2Api>>, request: Request) -> Memb
         "name": status.name,
         "id": hex(status.id.get()),
         "state": if leader == Some(status.id) { "StateLeader" } else { "StateFollower" },
-        "leaderInfo": { "leader": leader.map(|id| hex(id.get())).unwrap_or_default() },
+        "leaderInfo": { "leader": leader.map_or_default(|id| hex(id.get())) },
     });
     Ok(reply(StatusCode::OK, &body))
 }

@@ -358,7 +358,7 @@ impl LogChecker {
         if first != node {
             return Err(format!("term {term} has two leaders: member {first} and member {node}"));
         }
-        let opened = self.members.get(&node).map(|member| member.opened).unwrap_or_default();
+        let opened = self.members.get(&node).map_or_default(|member| member.opened);
         if opened >= term {
             return Err(format!(
                 "member {node} leads term {term}, but its disk already had term {opened} when it \

@@ -105,7 +105,7 @@ impl MembersChecker {
         let has_new_view = observed.believed.replace(view.version) != Some(view.version);
         let current = Some((members.version(), core.inspector().counters().installed_snapshots));
         let is_new = std::mem::replace(&mut observed.checked, current) != current;
-        let last = core.inspect().map(|view| view.last()).unwrap_or_default();
+        let last = core.inspect().map_or_default(|view| view.last());
         let previous_last = std::mem::replace(&mut observed.last, last);
         observed.iterations += 1;
 

@@ -229,7 +229,7 @@ impl Replay {
 
     /// Returns the newest entry that any member has applied.
     pub fn applied(&self) -> (Index, Term) {
-        self.machine.as_ref().map(StateMachine::applied).unwrap_or_default()
+        self.machine.as_ref().map_or_default(StateMachine::applied)
     }
 
     fn last_index(&self) -> Option<Index> {

@@ -163,7 +163,7 @@ impl Coverage {
 
     fn on_created(&mut self, id: NodeId, core: &Core) {
         let Some(member) = self.members.iter_mut().find(|member| member.id == id) else { return };
-        let base = core.inspect().map(|view| view.log.base).unwrap_or_default();
+        let base = core.inspect().map_or_default(|view| view.log.base);
         member.durable = base;
         member.log = WalStats::default();
     }

@@ -423,7 +423,7 @@ impl Cluster {
     fn applied(&self, process: ProcessId) -> Option<(Index, Term)> {
         let world = self.shared.world.lock();
         let core = world.machines.get(process.position)?.core();
-        Some(core.map(|core| core.machine().applied()).unwrap_or_default())
+        Some(core.map_or_default(|core| core.machine().applied()))
     }
 
     /// Advances the clock of each member by a random offset.

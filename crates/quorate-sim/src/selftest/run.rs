@@ -404,7 +404,7 @@ impl Run {
 
         let report = self.report(&cluster, &settings, &recorder.history.lock(), recovery_ticks);
         let watched = watch_checks.counts();
-        let held = holder_checks.map(|checks| checks.counts()).unwrap_or_default();
+        let held = holder_checks.map_or_default(|checks| checks.counts());
         Ok(Report {
             watchers: watched.watchers,
             watch_events: watched.events,

@@ -260,7 +260,7 @@ impl KvClient {
                 let revision = done.header.revision;
                 let get = store.get(key).at(revision).serializable().timeout(timeout);
                 let Ok(found) = get.await else { return };
-                let actual = found.kv.map(|kv| kv.mod_revision()).unwrap_or_default();
+                let actual = found.kv.map_or_default(|kv| kv.mod_revision());
                 if actual != done.value || revision < oldest.revision {
                     cluster.fail(format!("REC-29: {done:?} is stale: {actual}, {oldest:?}"));
                 }

@@ -74,8 +74,7 @@ impl ProcessCluster {
         if command.get_current_dir().is_none() {
             command.current_dir(self.dir(name));
         }
-        let earlier_logs =
-            self.members.remove(name).map(|entry| entry.earlier_logs).unwrap_or_default();
+        let earlier_logs = self.members.remove(name).map_or_default(|entry| entry.earlier_logs);
         let entry = ClusterEntry { command, process: None, process_number: 0, earlier_logs };
         self.members.insert(name.to_owned(), entry);
         self.restart(name)

@@ -37,9 +37,8 @@ pub(super) fn explain_rejection(
     authorities: &Path,
 ) -> String {
     let fields = chain.first().and_then(|first| CertificateFields::parse(first));
-    let quoted = |text: fn(&CertificateFields) -> String| {
-        quote(&fields.as_ref().map(text).unwrap_or_default())
-    };
+    let quoted =
+        |text: fn(&CertificateFields) -> String| quote(&fields.as_ref().map_or_default(text));
     let file = authorities.display();
     let add_it = format!(
         "if you trust its holder, add the certificate itself to {file} (a self-signed version 1 \
@@ -52,7 +51,7 @@ pub(super) fn explain_rejection(
             &*add_it,
         ),
         Error::UnsupportedCriticalExtension => {
-            let names = fields.as_ref().map(unsupported_extensions).unwrap_or_default();
+            let names = fields.as_ref().map_or_default(unsupported_extensions);
             (format!("has a critical extension that is not supported: {}", quote(&names)), &*add_it)
         }
         // Do not advise adding this certificate to the authorities file: there it could sign any
@@ -119,8 +118,7 @@ pub(super) fn explain_for_bundle(
 
 /// Returns the text for a certificate that contains none of the `expected` names.
 pub(super) fn explain_wrong_name(certificate: &CertificateDer<'_>, expected: &[String]) -> String {
-    let names =
-        CertificateFields::parse(certificate).map(|fields| fields.names()).unwrap_or_default();
+    let names = CertificateFields::parse(certificate).map_or_default(|fields| fields.names());
     format!(
         "the certificate has the subject alternative names {}, and needs one of {}: check the \
          address, or {CREATE_CERTIFICATE} (for an IP address, write IP:ADDRESS for DNS:NAME)",
@@ -163,8 +161,7 @@ pub(super) fn explain_forbidden_name(
 /// Returns the error text for a node that claims to be `peer`, but whose certificate does not
 /// identify `peer`.
 pub(super) fn explain_false_claim(certificate: &CertificateDer<'_>, peer: &Peer) -> String {
-    let names =
-        CertificateFields::parse(certificate).map(|fields| fields.names()).unwrap_or_default();
+    let names = CertificateFields::parse(certificate).map_or_default(|fields| fields.names());
     format!(
         "the certificate contains neither the name {} nor the address {} of its node, but {} (a \
          name counts only if it is a valid DNS name): give the node its own certificate, or \

@@ -175,8 +175,7 @@ pub(super) fn contains_name(certificate: &CertificateDer<'_>, name: &ServerName<
     let text = name.to_str();
     let parent = text.split_once('.').filter(|_| matches!(name, ServerName::DnsName(_)));
     let wildcard = parent.map(|(_, parent)| format!("*.{parent}"));
-    let names =
-        CertificateFields::parse(certificate).map(|fields| fields.names()).unwrap_or_default();
+    let names = CertificateFields::parse(certificate).map_or_default(|fields| fields.names());
     let is_listed = |wanted: &str| names.iter().any(|listed| listed.eq_ignore_ascii_case(wanted));
     is_listed(&text) || wildcard.as_deref().is_some_and(is_listed)
 }

@@ -54,7 +54,7 @@ impl Default for TlsOptions {
             shares_authorities: false,
             member_check: MemberNameCheck::Always,
             // Without a provider, loading fails with the remedy.
-            cipher_suites: choose_provider().map(|chosen| chosen.cipher_suites).unwrap_or_default(),
+            cipher_suites: choose_provider().map_or_default(|chosen| chosen.cipher_suites),
             protocols: Vec::new(),
             in_memory: InMemoryFiles::default(),
         }

@@ -411,7 +411,7 @@ impl FuzzedCluster {
 /// Returns the kind and the body of each envelope that arrives in a case.
 #[cfg(test)]
 pub(super) fn delivered(data: &[u8]) -> Vec<(u8, Bytes)> {
-    run(data).map(|network| network.delivered).unwrap_or_default()
+    run(data).map_or_default(|network| network.delivered)
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ impl ForgedSearch {
         let message = if shape & 1 == 0 {
             let id = NodeId::new(input.number());
             let incarnation = match input.number() {
-                0 => sender.member.map(|member| member.incarnation).unwrap_or_default(),
+                0 => sender.member.map_or_default(|member| member.incarnation),
                 number => Incarnation::new(number),
             };
             let join = (shape & 2 == 0).then_some(JoinRequest {

@@ -27,8 +27,9 @@ impl<'a> Parts<'a> {
     pub(super) fn of(json: &'a str, depth: usize) -> Self {
         let parts = match json.split_at_checked(1) {
             Some(("{", contents)) if depth < MAX_DEPTH => split(contents).and_then(|items| {
-                let pairs = items.chunks_exact(2);
-                let members = pairs.map(|pair| Ok((serde_json::from_str(pair[0])?, pair[1])));
+                let (pairs, _) = items.as_chunks();
+                let members =
+                    pairs.iter().map(|[key, value]| Ok((serde_json::from_str(key)?, *value)));
                 Ok(Self::Object(members.collect::<serde_json::Result<_>>()?))
             }),
             Some(("[", contents)) if depth < MAX_DEPTH => split(contents).map(Self::Array),

@@ -306,7 +306,7 @@ fn an_invalid_start_state_is_rejected() {
     let assert_rejected = |why: &str, change: &dyn Fn(&mut ConsensusInit)| {
         let mut start = init_from_disk(1, 1, &good);
         change(&mut start);
-        let error = Consensus::new(start).err().map(|error| error.to_string()).unwrap_or_default();
+        let error = Consensus::new(start).err().map_or_default(|error| error.to_string());
         assert!(error.contains(why), "{why}: {error}");
     };
     let empty_conf = ConfState::default;

@@ -113,7 +113,7 @@ impl Autopilot<'_> {
 
     /// Returns why each learner is not a voter.
     pub fn promotion_delays(&self) -> VecMap<NodeId, PromotionDelay> {
-        let needed = self.planner().map(|planner| planner.needed_learners()).unwrap_or_default();
+        let needed = self.planner().map_or_default(|planner| planner.needed_learners());
         let delay = |member: &Member| {
             let observed = self.observed(member);
             // Assume that a standby is healthy until this leader has observed it long enough.

@@ -125,7 +125,7 @@ fn describe_change(autopilot: &Autopilot<'_>) -> String {
         Some(MemberChange::Evict { id }) => format!("evict {id}"),
         Some(MemberChange::Expire { id, .. }) => format!("expire {id}"),
         Some(other) => panic!("{other:?}"),
-        None => autopilot.due_transfer().map(|id| format!("lead {id}")).unwrap_or_default(),
+        None => autopilot.due_transfer().map_or_default(|id| format!("lead {id}")),
     }
 }
 

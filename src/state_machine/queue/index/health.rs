@@ -121,7 +121,7 @@ impl JobIndex {
                 overdue.insert(directory.clone());
             }
         }
-        *cursor = rest.next().map(|(directory, _)| directory.clone()).unwrap_or_default();
+        *cursor = rest.next().map_or_default(|(directory, _)| directory.clone());
     }
 
     /// Returns the readable queues whose claimable jobs no worker has taken for too long.
@@ -151,7 +151,7 @@ impl JobIndex {
     }
 
     pub fn counts(&self, queue: &[u8]) -> QueueCounts {
-        self.queues.get(queue).map(|queue| queue.counts).unwrap_or_default()
+        self.queues.get(queue).map_or_default(|queue| queue.counts)
     }
 
     pub fn is_paused(&self, queue: &[u8]) -> bool {

@@ -27,7 +27,7 @@ pub(in crate::state_machine::queue) struct ReadyRetry {
 impl ReadyJobs {
     pub(super) fn insert(&mut self, id: &[u8], record: &JobRecord) {
         let JobRecord { order, since, attempts, .. } = *record;
-        let key = (order, JobId::from_slice(id));
+        let key = (order, JobId::from(id));
         if attempts == 0 {
             self.fresh.insert(key);
         } else {
@@ -37,7 +37,7 @@ impl ReadyJobs {
     }
 
     pub(super) fn remove(&mut self, id: &[u8], record: &JobRecord) {
-        let key = (record.order, JobId::from_slice(id));
+        let key = (record.order, JobId::from(id));
         if record.attempts == 0 {
             self.fresh.remove(&key);
         } else {

@@ -30,8 +30,8 @@ pub(super) fn parse(
 ) -> Result<Command, Box<dyn StdError>> {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     let queue = ReservedKind::Queue.directory(args.next_pos().ok_or("no queue")?.as_bytes())?;
-    let second = args.next_pos().map(bytes).unwrap_or_default();
-    let id = args.take_key("id").map(bytes).unwrap_or_default();
+    let second = args.next_pos().map_or_default(bytes);
+    let id = args.take_key("id").map_or_default(bytes);
     let mut option = |key| number(args, key);
     let tag = option("tag")?.unwrap_or(0);
     let span = option("ms")?.unwrap_or(0);

@@ -111,7 +111,7 @@ impl Callers {
     }
 
     async fn write(self) {
-        for number in 1.. {
+        for number in 1..u64::MAX {
             let is_large = number % LARGE_PUT_PERIOD == 0;
             let bytes = if is_large { self.workload.value_bytes } else { SMALL_VALUE_BYTES };
             let mut put = self.store.put(self.member.clone(), vec![7; bytes]);

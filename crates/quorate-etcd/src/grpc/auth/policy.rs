@@ -83,7 +83,7 @@ impl AuthPolicy {
     pub(super) fn password_hash(&self, name: &str) -> Result<Bytes, EtcdError> {
         let user: Option<User> = self.record(USER_ATTRIBUTES, name)?;
         let user = user.filter(|user| !user.options.is_some_and(|options| options.no_password));
-        Ok(user.map(|user| user.password).unwrap_or_default())
+        Ok(user.map_or_default(|user| user.password))
     }
 
     pub(super) fn user(&self, name: &str) -> Result<User, EtcdError> {

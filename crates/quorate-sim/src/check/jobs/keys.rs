@@ -229,7 +229,7 @@ impl StoredJobs {
             JobName::new(&name.queue, format!("~{:x}+{change:x}", revision.get()).as_bytes());
         let get = |part| self.0.get(&if terms.coalesces { &by_position } else { name }.key(part));
         let error = get("error").map(KeyValue::value_bytes);
-        let failed_by = get("failed").map(FailureRecord::of).unwrap_or_default().by;
+        let failed_by = get("failed").map_or_default(FailureRecord::of).by;
         let token = kv.create_revision();
         let lease = kv.lease().unwrap_or_default();
         Ok(Some(ReferenceJob {

@@ -121,7 +121,7 @@ fn holds_for(compare: &CompareCondition, kv: Option<&Kv>) -> bool {
         CompareTarget::Version(operand) => kv.map_or(0, |kv| kv.version).cmp(operand),
         CompareTarget::CreateRevision(operand) => kv.map_or(missing, |kv| kv.create).cmp(operand),
         CompareTarget::ModRevision(operand) => kv.map_or(missing, |kv| kv.modified).cmp(operand),
-        CompareTarget::Lease(operand) => kv.map(|kv| kv.lease).unwrap_or_default().cmp(operand),
+        CompareTarget::Lease(operand) => kv.map_or_default(|kv| kv.lease).cmp(operand),
         // The stored attribute is always `None`, because no call in the model writes an attribute.
         CompareTarget::Attribute(operand) => None.cmp(operand),
         CompareTarget::Value(operand) => match kv {

@@ -106,7 +106,7 @@ impl ReplayedClients {
     /// Returns the newest origin with which the client `name` has written, or 0 if there is none.
     pub fn origin_in_use(&self, name: &str) -> Index {
         let mut own = self.origins.iter().filter(|(_, origin)| origin.name == name);
-        own.rfind(|(_, origin)| !origin.executed.is_empty()).map(|(id, _)| *id).unwrap_or_default()
+        own.rfind(|(_, origin)| !origin.executed.is_empty()).map_or_default(|(id, _)| *id)
     }
 
     /// Returns whether the origin `first` of the client `name`, or a later one, was evicted.

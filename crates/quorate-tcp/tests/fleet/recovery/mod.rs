@@ -182,7 +182,7 @@ impl ShapedCluster {
         let ports = &self.ports[name];
         let settings = [
             name.to_owned(),
-            budget.map(|bytes| bytes.to_string()).unwrap_or_default(),
+            budget.map_or_default(|bytes| bytes.to_string()),
             ports.link.address.clone(),
             ports.for_members.clone(),
             ports.for_clients.clone(),

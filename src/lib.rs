@@ -269,6 +269,7 @@ mod cluster;
 mod config;
 mod coordination;
 mod error;
+#[allow(rustdoc::redundant_explicit_links, reason = "one list of targets serves all guides")]
 pub mod guides;
 mod mvcc;
 mod node;

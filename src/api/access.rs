@@ -331,6 +331,7 @@ impl Access {
             | Command::ChangeMembers(_)
             | Command::FinishChange { .. }
             | Command::OpenOrigin { .. }
+            | Command::OpenChosenOrigin { .. }
             | Command::ProcessGone { .. }
             | Command::ProcessConnected { .. }
             | Command::Tick { .. }

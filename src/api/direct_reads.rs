@@ -136,6 +136,11 @@ impl Store {
         self.is_client()
     }
 
+    /// Returns whether each read is a request to another process.
+    pub(crate) fn has_remote_reads(&self) -> bool {
+        self.is_client()
+    }
+
     /// Returns whether the backend limits how many calls may wait. A node only limits the requests
     /// that it has not processed yet.
     pub(super) fn limits_waits(&self) -> bool {

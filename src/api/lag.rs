@@ -72,9 +72,7 @@ pub(crate) async fn check_not_lagging(
 /// Lets a request enter its queue now, or returns why it must wait.
 fn admit(context: &CallContext, directory: &Bytes, permits: Option<usize>) -> Result<(), String> {
     let store = &context.store;
-    let state = &store.backend().caller_state().lag;
-    let round_trip = state.lock().round_trip;
-    if round_trip <= timeouts::SLOW_ROUND_TRIP.of(store.backend_limits().election_timeout) {
+    if !is_slow(store) {
         return Ok(());
     }
     if let Some(lag) = describe_lag(store, context.remaining()) {
@@ -83,7 +81,8 @@ fn admit(context: &CallContext, directory: &Bytes, permits: Option<usize>) -> Re
     let Some(permits) = permits else { return Ok(()) };
 
     // Each entry wastes a permit for one round trip, so this gap leaves half of the time to others.
-    let gap = round_trip * 2 / u32::try_from(permits).unwrap_or(u32::MAX);
+    let state = &store.backend().caller_state().lag;
+    let gap = state.lock().round_trip * 2 / u32::try_from(permits).unwrap_or(u32::MAX);
     let directory = store.scope().add_prefix(directory.clone());
     let now = store.now();
     let is_admitted = state.lock().admit(now, directory, gap);
@@ -91,6 +90,12 @@ fn admit(context: &CallContext, directory: &Bytes, permits: Option<usize>) -> Re
         return Ok(());
     }
     Err(format!("this node or client is slow, so it enters a queue only once in {gap:.1?}"))
+}
+
+/// Returns whether the backend needs an admission to enter a wait queue.
+pub(super) fn is_slow(store: &Store) -> bool {
+    let round_trip = store.backend().caller_state().lag.lock().round_trip;
+    round_trip > timeouts::SLOW_ROUND_TRIP.of(store.backend_limits().election_timeout)
 }
 
 /// Records the duration of a linearizable read, and warns if it shows a lag.

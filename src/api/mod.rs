@@ -104,14 +104,17 @@ pub(crate) use scope::Scope;
 use session::OpenMethod;
 pub use session::{OpenSession, Session};
 pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
-pub(crate) use session_hold::{SessionHold, check_guards_allowed, finish_guards, guards_stopping};
+pub(crate) use session_hold::{
+    LeaseChoice, SessionHold, SessionTerms, check_guards_allowed, finish_guards, guards_stopping,
+};
 pub(crate) use stop::{StopCause, StopSignal, StopSource, run_unless};
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub(crate) use turns::{
-    CreatedEntry, EntryWrite, check_not_own_lock, read_turn, turn_query, wait_for_own_releases,
-    wait_for_turn,
+    CreatedEntry, EntryWrite, check_not_own_lock, member_checks_tries, read_turn, turn_query,
+    wait_for_own_releases, wait_for_turn,
 };
+pub(crate) use txn::GrantReads;
 pub use txn::{Compare, IntoOperand, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
@@ -128,7 +131,8 @@ pub(crate) use crate::requests::{RegisteredLeadership, WaiterKey};
 pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,
 };
+pub(crate) use crate::state_machine::txn::TxnCommandResponse;
 pub(crate) use crate::state_machine::{
-    EntryRole, KeyAge, PRIORITY_MARKER, QueueSummary, SHARD_COUNT_KEY, Sharing, Turn, TurnQuery,
-    entry_member, entry_suffix, is_entry_name, is_reader,
+    EntryRole, KeyAge, PRIORITY_MARKER, QueueBusy, QueueSummary, SHARD_COUNT_KEY, Sharing, Turn,
+    TurnQuery, entry_member, entry_suffix, is_entry_name, is_reader,
 };

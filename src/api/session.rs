@@ -80,6 +80,8 @@ pub(crate) struct OpenMethod {
     ttl: Duration,
     /// The existing lease to adopt. `None` to grant a new lease.
     adopted: Option<LeaseId>,
+    /// The id for a new lease to which the caller attaches a key before it has the response.
+    chosen: Option<LeaseId>,
     /// Whether the lease is tied to this process: see [`OpenSession::end_on_crash`].
     is_tied: bool,
     /// The call's deadline. It is set when the call starts.
@@ -88,7 +90,8 @@ pub(crate) struct OpenMethod {
 
 impl OpenMethod {
     pub(crate) fn new(ttl: Duration) -> Self {
-        Self { ttl, adopted: None, is_tied: false, deadline: crate::base::time::Instant::default() }
+        let deadline = crate::base::time::Instant::default();
+        Self { ttl, adopted: None, chosen: None, is_tied: false, deadline }
     }
 }
 
@@ -150,6 +153,14 @@ impl OpenSession {
         self.call.method_mut().is_tied = true;
         self
     }
+
+    /// Grants the lease with this id, in the same commit as the caller's next write.
+    ///
+    /// If that grant is too late, the session has another lease.
+    pub(super) fn with_chosen_lease(mut self, id: LeaseId) -> Self {
+        self.call.method_mut().chosen = Some(id);
+        Self { call: self.call.sharing_next_commit() }
+    }
 }
 
 impl Method for OpenMethod {
@@ -174,11 +185,14 @@ impl Method for OpenMethod {
                 renewal_advance = requests::renewal_advance(Duration::from_millis(ttl), min_ttl);
                 let has_process = is_tied || store.backend_limits().ends_sessions_with_boot;
                 let process = has_process.then(|| store.info().client.unwrap_or(0));
-                Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone(), process }
+                let lease = self.chosen.unwrap_or_default();
+                Command::Grant { lease, ttl, scope: scope.clone(), process }
             }
         };
         let command = encode_command(store, &command)?;
-        let opening = LeaseOpening { command, adopted, scope, is_tied, renewal_advance };
+        let may_have_key = self.chosen.is_some();
+        let opening =
+            LeaseOpening { command, adopted, scope, is_tied, may_have_key, renewal_advance };
         context.submit(write::OpenLease { opening: Box::new(opening) })
     }
 
@@ -443,8 +457,9 @@ impl SessionRef {
         self.managed_lease.is_relied_on()
     }
 
-    pub(super) fn waiter_key(&self, full_key: Bytes, seen: Revision) -> WaiterKey {
-        WaiterKey::new(&self.managed_lease, full_key, seen)
+    /// Registers a key of `store` that is created after the revision `seen`, and may have to wait.
+    pub(crate) fn waiter_key(&self, store: &Store, key: Bytes, seen: Revision) -> WaiterKey {
+        WaiterKey::new(&self.managed_lease, store.scope().add_prefix(key), seen)
     }
 
     /// Revokes the lease of a session that has ended. Succeeds also if the lease is already gone.

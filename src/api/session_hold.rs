@@ -8,11 +8,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select;
+use twox_hash::XxHash3_64;
 
+use super::lag::is_slow;
 use super::retry::pause;
 use super::{Session, SessionRef, Store};
+use crate::base::ids::LeaseId;
 use crate::base::latch::Latch;
-use crate::error::{Error, Result};
+use crate::base::sync::OnceLock;
+use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{HoldKind, SessionKey, SharedLease, stopping_error};
 
 /// Keeps a session open. Dropping the last hold closes it in the background, unless it is shared.
@@ -32,20 +36,19 @@ impl SessionHold {
     /// Opens that session if there is none, with the errors of [`Store::session`].
     pub(crate) async fn shared(
         store: &Store,
-        ttl: Duration,
-        is_tied: bool,
-        timeout: Duration,
+        terms: SessionTerms,
+        choice: Option<&LeaseChoice>,
     ) -> Result<Self> {
-        let scope = store.scope();
-        let key =
-            SessionKey { scope: scope.lease_scope(), access: scope.encoded_access(), ttl, is_tied };
+        let SessionTerms { ttl, is_tied, timeout } = terms;
+        let key = shared_key(store, ttl, is_tied);
         let sessions = &store.backend().caller_state().sessions;
         loop {
             let open = || {
                 // Other callers wait for this request too, so a very long timeout does not apply.
                 let longest =
                     store.backend_limits().retry_timeout().max(store.backend().default_timeout());
-                open_shared(store.unfenced(), key.clone(), timeout.min(longest)).boxed()
+                let chosen = choice.and_then(|choice| choice.choose(store));
+                open_shared(store.unfenced(), key.clone(), timeout.min(longest), chosen).boxed()
             };
             match sessions.get(store.now(), &key, open) {
                 SharedLease::Opening(opening) => opening.await?,
@@ -57,35 +60,92 @@ impl SessionHold {
         }
     }
 
-    /// Opens a session, and returns its only hold. Fails like [`Store::session`].
-    pub(crate) async fn private(
-        store: &Store,
-        ttl: Duration,
-        is_tied: bool,
-        timeout: Duration,
-    ) -> Result<Self> {
-        let session = open_session(&store.unfenced(), ttl, is_tied, timeout).await?;
-        Ok(Self::from(&session))
+    /// Returns whether [`shared`](Self::shared) would need no write.
+    pub(crate) fn is_shared_open(store: &Store, ttl: Duration, is_tied: bool) -> bool {
+        store
+            .backend()
+            .caller_state()
+            .sessions
+            .is_open(store.now(), &shared_key(store, ttl, is_tied))
     }
 }
 
-async fn open_shared(store: Store, key: SessionKey, timeout: Duration) -> Result<()> {
-    let opened = open_session(&store, key.ttl, key.is_tied, timeout).await;
+/// The options of a session that a call opens for its caller.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionTerms {
+    pub(crate) ttl: Duration,
+    pub(crate) is_tied: bool,
+    /// The timeout of the grant.
+    pub(crate) timeout: Duration,
+}
+
+impl SessionTerms {
+    /// Opens a session. Fails like [`Store::session`].
+    pub(crate) async fn open(self, store: &Store, choice: Option<&LeaseChoice>) -> Result<Session> {
+        self.open_with(store, choice.and_then(|choice| choice.choose(store))).await
+    }
+
+    async fn open_with(self, store: &Store, mut chosen: Option<LeaseId>) -> Result<Session> {
+        loop {
+            let open = store.session(self.ttl).timeout(self.timeout);
+            let open = if self.is_tied { open.end_on_crash() } else { open };
+            let result = match chosen {
+                Some(id) => open.with_chosen_lease(id).await,
+                None => open.await,
+            };
+            let is_id_refused = result.as_ref().is_err_and(|error| {
+                matches!(error.kind(), ErrorKind::LeaseExists | ErrorKind::PermissionDenied)
+            });
+            if !is_id_refused || chosen.take().is_none() {
+                // A lease that is granted after the error keeps no key, and expires.
+                return result.map_err(Error::without_effect);
+            }
+        }
+    }
+}
+
+/// Tells a caller the id of its session's lease as soon as the grant is submitted.
+///
+/// The caller can then attach a key to the lease, and both writes share one commit.
+#[derive(Default)]
+pub(crate) struct LeaseChoice(OnceLock<LeaseId>);
+
+impl LeaseChoice {
+    /// Returns a new id, unless this choice is used up or the backend may not use it.
+    fn choose(&self, store: &Store) -> Option<LeaseId> {
+        // A slow backend must be admitted before it enters a queue.
+        if !store.backend().chooses_lease_ids() || is_slow(store) {
+            return None;
+        }
+        let info = store.info();
+        let process = info.client.unwrap_or(info.member.get());
+        let unique = [process, store.unique_tag(), store.now().nanos()].map(u64::to_le_bytes);
+        // Like a generated id, it is far from small numbers, and positive as a signed integer.
+        let id = LeaseId::new((XxHash3_64::oneshot(unique.as_flattened()) >> 2) | (1 << 62));
+        self.0.set(id).is_ok().then_some(id)
+    }
+
+    pub(crate) fn chosen(&self) -> Option<LeaseId> {
+        self.0.get().copied()
+    }
+}
+
+fn shared_key(store: &Store, ttl: Duration, is_tied: bool) -> SessionKey {
+    let scope = store.scope();
+    SessionKey { scope: scope.lease_scope(), access: scope.encoded_access(), ttl, is_tied }
+}
+
+async fn open_shared(
+    store: Store,
+    key: SessionKey,
+    timeout: Duration,
+    chosen: Option<LeaseId>,
+) -> Result<()> {
+    let terms = SessionTerms { ttl: key.ttl, is_tied: key.is_tied, timeout };
+    let opened = terms.open_with(&store, chosen).await;
     let lease = opened.as_ref().ok().map(|session| &session.session_ref().managed_lease);
     store.backend().caller_state().sessions.insert(key, lease);
     opened.map(drop)
-}
-
-async fn open_session(
-    store: &Store,
-    ttl: Duration,
-    is_tied: bool,
-    timeout: Duration,
-) -> Result<Session> {
-    let open = store.session(ttl).timeout(timeout);
-    let open = if is_tied { open.end_on_crash() } else { open };
-    // A lease that is granted after the error has no key, and expires.
-    open.await.map_err(Error::without_effect)
 }
 
 impl From<&Session> for SessionHold {

@@ -1,6 +1,6 @@
 //! Optimistic transactions: a function that reads and writes, repeated until it has no conflict.
 //!
-//! Each attempt reads one state of the store, the newest one that the handle knows, and buffers its
+//! Each attempt reads one state of the store, the newest one that its member has, and buffers its
 //! writes. Then one transaction applies the writes if nothing that was read has changed. If the
 //! function writes nothing or fails, a linearizable read-only transaction checks the reads. So the
 //! caller never receives a value or an error that is based on an old state, except with
@@ -63,7 +63,7 @@ const MAX_ATTEMPTS: u32 = 256;
 #[non_exhaustive]
 pub enum Isolation {
     /// Checks every key that the function reads or writes. None of them may have changed since the
-    /// function started.
+    /// function started, or on a client since its first read.
     ///
     /// A restricted handle must therefore be allowed to read the keys that it writes.
     #[default]
@@ -237,8 +237,7 @@ where
             tx.rollback();
         }
 
-        let revision = tx.revision();
-        let Some(txn) = tx.into_txn(isolation).await? else { continue };
+        let Some((revision, txn)) = tx.into_txn(isolation).await? else { continue };
         let respond = |revision| {
             let header = Header::new(store, revision);
             result.map(|value| TransactResponse { header, value, attempts })

@@ -7,17 +7,26 @@ use bytes::Bytes;
 use super::call::{CallContext, faulty_response};
 use super::cleanup::{KeyDeletion, TrackedTxn};
 use super::kv::encode_command;
+use super::lag::is_slow;
 use super::retry::pause;
-use super::{ReservedKey, SessionRef, Store};
-use crate::base::ids::Revision;
+use super::{ReservedKey, Store};
+use crate::base::format::Format;
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::mvcc::{KeyRange, Query};
-use crate::requests::{WaiterKey, read, wait};
+use crate::requests::{read, wait};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
-    PutCommand, TxnCommand,
+    PutCommand, TxnCommand, TxnCommandResponse,
 };
-use crate::state_machine::{Command, EntryRole, KeyAge, Sharing, Turn, TurnQuery, queue_directory};
+use crate::state_machine::{
+    Command, EncodedCommand, EntryRole, KeyAge, Sharing, Turn, TurnQuery, entry_suffix, is_reader,
+    queue_directory,
+};
+
+/// The maximum number of keys that the entry of a semaphore lists. With more, its caller asks for
+/// its turn, which costs a client a round trip.
+const MAX_LISTED_KEYS: usize = 16;
 
 /// The pause after a member had no room for the request of a waiter.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(100);
@@ -30,16 +39,74 @@ pub(crate) struct EntryWrite<'a> {
     pub(crate) require_absent: Option<&'a Bytes>,
     /// The key and the token of an entry that must exist, and that the write deletes.
     pub(crate) replaces: Option<(&'a Bytes, Revision)>,
-    /// Whether the write also counts the keys of the queue, which can save asking for the turn.
+    /// Whether the write also examines the queue, which can save asking for the turn.
     pub(crate) counts_entries: bool,
+    /// Reads whose results count if the entry is a holder immediately.
+    pub(crate) reads: &'a [OpCommand],
+    /// Whether the caller would leave again instead of waiting: see [`member_checks_tries`].
+    pub(crate) is_try: bool,
 }
 
 /// An entry that an [`EntryWrite`] has created.
 pub(crate) struct CreatedEntry {
     pub(crate) token: Revision,
-    /// Whether the write has found no other key in the queue. The entry is then a holder.
-    pub(crate) is_alone: bool,
-    pub(crate) waiter_key: WaiterKey,
+    /// Whether the write has found that the entry is a holder.
+    pub(crate) is_holder: bool,
+    /// The results of the reads, if the entry is a holder and the write has carried them.
+    pub(crate) reads: Option<TxnCommandResponse>,
+}
+
+/// How the write of an entry finds out that no other entry is in its way.
+#[derive(Clone, Copy)]
+enum HolderTest {
+    /// The queue has no other key. Counting takes logarithmic time, however many callers wait.
+    Alone,
+    /// All keys of the queue belong to readers.
+    OnlyReaders,
+    /// The queue has at most this many keys, all with the same number of permits.
+    SamePermits(usize),
+}
+
+impl HolderTest {
+    fn of(key: &[u8]) -> Self {
+        match Sharing::of(key) {
+            Some(Sharing::Permits(permits @ 2..)) => {
+                Self::SamePermits(permits.min(MAX_LISTED_KEYS))
+            }
+            Some(Sharing::ReadWrite) if is_reader(key) => Self::OnlyReaders,
+            _ => Self::Alone,
+        }
+    }
+
+    fn add_reads(self, key: &[u8], queue: KeyRange, ops: &mut Vec<OpCommand>) {
+        let count = |range| OpCommand::Range(Query { count_only: true, ..Query::new(range) });
+        match self {
+            Self::Alone => ops.push(count(queue)),
+            Self::OnlyReaders => {
+                let name_start = key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+                ops.extend([count(queue), count(KeyRange::prefix(&key[..name_start]))]);
+            }
+            Self::SamePermits(limit) => {
+                ops.push(OpCommand::Range(Query { keys_only: true, limit, ..Query::new(queue) }));
+            }
+        }
+    }
+
+    /// Returns whether the responses to [`add_reads`](Self::add_reads) show that `key` is a holder.
+    fn passes(self, key: &[u8], responses: &[OpCommandResponse]) -> bool {
+        use OpCommandResponse::Range;
+
+        match (self, responses) {
+            (Self::Alone, [Range { page, .. }]) => page.count == 1,
+            (Self::OnlyReaders, [Range { page: all, .. }, Range { page: readers, .. }]) => {
+                all.count == readers.count
+            }
+            (Self::SamePermits(_), [Range { page, .. }]) => {
+                !page.more && page.kvs.iter().all(|kv| entry_suffix(kv.key()) == entry_suffix(key))
+            }
+            _ => false,
+        }
+    }
 }
 
 impl EntryWrite<'_> {
@@ -49,14 +116,30 @@ impl EntryWrite<'_> {
     pub(crate) async fn run(
         self,
         store: &Store,
-        session_ref: &SessionRef,
+        lease: LeaseId,
         context: &CallContext,
     ) -> Result<Option<CreatedEntry>> {
         let key = store.scope().full_key(self.key.clone())?;
-        let lease = session_ref.lease();
         let seen = store.info().revision;
-        let command = encode_command(store, &self.to_command(store, &key, session_ref)?);
-        let waiter_key = session_ref.waiter_key(key.clone(), seen);
+        let mut txn = self.to_txn(store, &key, lease)?;
+        let writes = txn.success.len();
+        let mut test = self.counts_entries.then(|| HolderTest::of(&key));
+        let max_ops = store.backend_limits().max_txn_ops;
+        if let Some(test) = test {
+            test.add_reads(&key, readable_queue(store, &key)?, &mut txn.success);
+        }
+        if txn.success.len() > max_ops {
+            txn.success.truncate(writes);
+            test = None;
+        }
+        let reads_start = txn.success.len();
+        let has_reads =
+            test.is_some() && (1..=max_ops.saturating_sub(reads_start)).contains(&self.reads.len());
+        if has_reads {
+            txn.success.extend_from_slice(self.reads);
+        }
+        let command = encode_command(store, &Command::Txn(txn));
+        let command = command.map(|command| EncodedCommand { is_try: self.is_try, ..command });
         // The caller may hang before it has seen the response.
         let _cleanup = store.scope().fence().map(|outer| {
             let age = KeyAge::CreatedAfter(seen);
@@ -80,22 +163,26 @@ impl EntryWrite<'_> {
                 _ => {}
             }
         });
-        let done = tracked?.deleting(key).run(context).await?;
-        let is_alone = matches!(
-            done.responses.last(),
-            Some(OpCommandResponse::Range { page, .. }) if self.counts_entries && page.count == 1
-        );
-        Ok(done.succeeded.then_some(CreatedEntry { token: done.revision, is_alone, waiter_key }))
+        let mut done = tracked?.deleting(key.clone()).run(context).await?;
+        if !done.succeeded {
+            return Ok(None);
+        }
+        let found = done.responses.get(writes..reads_start).unwrap_or_default();
+        let is_holder = test.is_some_and(|test| test.passes(&key, found));
+        let token = done.revision;
+        done.responses.drain(..reads_start.min(done.responses.len()));
+        let reads = (is_holder && has_reads).then_some(done);
+        Ok(Some(CreatedEntry { token, is_holder, reads }))
     }
 
-    fn to_command(&self, store: &Store, key: &Bytes, session_ref: &SessionRef) -> Result<Command> {
+    fn to_txn(&self, store: &Store, key: &Bytes, lease: LeaseId) -> Result<TxnCommand> {
         let range_of = |key: &Bytes| store.scope().full_key(key.clone()).map(KeyRange::key);
         let equals =
             |range, target| CompareCondition { range, operator: CompareOperator::Equal, target };
         let mut compares = vec![equals(KeyRange::key(key.clone()), CompareTarget::Version(0))];
         let put = PutCommand::new(key.clone(), self.value.clone());
         let mut success = Vec::with_capacity(2);
-        success.push(OpCommand::Put(PutCommand { lease: session_ref.lease(), ..put }));
+        success.push(OpCommand::Put(PutCommand { lease, ..put }));
 
         if let Some(key) = self.require_absent {
             compares.push(equals(range_of(key)?, CompareTarget::Version(0)));
@@ -104,13 +191,15 @@ impl EntryWrite<'_> {
             compares.push(equals(range_of(key)?, CompareTarget::CreateRevision(token)));
             success.push(OpCommand::Delete(DeleteCommand { range: range_of(key)?, prev: false }));
         }
-        if self.counts_entries {
-            // Counting the newest keys takes logarithmic time, however many callers wait.
-            let queue = Query::new(readable_queue(store, key)?);
-            success.push(OpCommand::Range(Query { count_only: true, ..queue }));
-        }
-        Ok(Command::Txn(TxnCommand { compares, success, failure: Vec::new() }))
+        Ok(TxnCommand { compares, success, failure: Vec::new() })
     }
+}
+
+/// Returns whether a [try](EntryWrite::is_try) that would wait costs no write. The caller then need
+/// not ask its member first.
+pub(crate) fn member_checks_tries(store: &Store) -> bool {
+    let info = store.info();
+    info.client.is_some() && info.format >= Format::SECOND && !is_slow(store)
 }
 
 /// Fails if `store` belongs to a guard, and an entry with this key would wait for that guard.

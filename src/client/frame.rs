@@ -19,8 +19,8 @@ use crate::mvcc::{Event, EventFilter, KeyRange, Position};
 use crate::requests::{
     ChangeWait, HashResult, LeaseState, Limits, Lookup, ReadRequest, Request, Response, WaitRequest,
 };
-use crate::state_machine::LeaseKeys;
 use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
+use crate::state_machine::{ChosenOrigin, LeaseKeys};
 
 /// A client's frame may be this many bytes larger than `max_request_bytes`.
 pub(super) const FRAME_OVERHEAD_BYTES: usize = 256;
@@ -98,6 +98,11 @@ pub enum ClientFrame {
     /// The last frame of a client with tied leases that leaves this member. It shows that the end
     /// of the link is not a crash. The frame is urgent, so it can overtake even the `Hello`.
     Goodbye,
+    /// Like `OpenOrigin`, but writes with the origin can follow immediately. From format 2 on.
+    OpenChosenOrigin(ChosenOrigin),
+    /// The first attempt of a write that enters a wait queue. If the entry would have to wait, the
+    /// member responds with `Turn::Waiting` instead of proposing the write. From format 2 on.
+    TryWrite(RelayedWrite),
 }
 
 impl_encode!(enum ClientFrame {
@@ -111,6 +116,8 @@ impl_encode!(enum ClientFrame {
     8: Cancel { id },
     9: Administer { formats },
     10: Goodbye,
+    11: OpenChosenOrigin(origin),
+    12: TryWrite(write),
 });
 
 /// Identifies a link when a member reports its client as connected or gone (`server/presence.rs`).
@@ -164,6 +171,7 @@ pub enum MemberMessage {
         limits: Limits,
         /// The number of links that the member has, or `NO_ROOM`. Each pong has it too.
         clients: u64,
+        shortcuts: WelcomeShortcuts,
     },
     /// The member does not serve the client, and closes the link.
     Refused(Error),
@@ -202,7 +210,7 @@ pub enum MemberMessage {
 }
 
 impl_encode!(enum MemberMessage {
-    1: Welcome { format, cluster, member, limits, clients },
+    1: Welcome { format, cluster, member, limits, clients, shortcuts },
     2: Refused(error),
     3: Pong { number, is_current, has_leader, watched, clients },
     4: Origin(response),
@@ -211,6 +219,32 @@ impl_encode!(enum MemberMessage {
     7: Page { id, events, next },
     8: FormatRisen(format),
 });
+
+/// What a client needs to choose ids itself, which saves it the wait for a commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WelcomeShortcuts {
+    /// An entry that the member has applied, for a [`ChosenOrigin`]. `None` in format 1, whose
+    /// welcome ends before this value.
+    pub applied: Option<Index>,
+    /// Whether the access of the client lets it choose the id of a lease.
+    pub chooses_lease_ids: bool,
+}
+
+impl Encode for WelcomeShortcuts {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        if let Some(applied) = self.applied {
+            (applied, self.chooses_lease_ids).encode_to(out);
+        }
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        if reader.remaining() == 0 {
+            return Ok(Self::default());
+        }
+        let (applied, chooses_lease_ids) = Encode::decode_from(reader, what)?;
+        Ok(Self { applied: Some(applied), chooses_lease_ids })
+    }
+}
 
 impl Encode for Response {
     fn encode_to(&self, out: &mut impl ByteWriter) {

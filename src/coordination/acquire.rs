@@ -1,15 +1,17 @@
 //! `Acquire`, the request that enters a wait queue and returns a guard.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::guard::LockGuard;
-use super::session_source::{SessionKind, SessionOptions, SessionSource};
-use super::wait_queue::{ContenderQuery, LockRule};
-use crate::api::call::{Call, LazyCall, REMOVE_TIMEOUT, impl_call};
-use crate::api::{Session, SessionRef};
+use super::session_source::{SessionKind, SessionOptions, SessionSource, repeat_after_timeout};
+use super::wait_queue::{ContenderQuery, Entered, LockRule};
+use crate::api::call::{Call, CallContext, LazyCall, REMOVE_TIMEOUT, impl_call};
+use crate::api::{GrantReads, IntoOps, Op, Session, SessionRef, TxnResponse};
 use crate::base::lock_record::LockEvent;
 use crate::base::time::Instant;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// A request for a lock, a permit, a leadership or a place in a double barrier.
 ///
@@ -68,62 +70,190 @@ use crate::error::Result;
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Acquire<R = LockGuard> {
-    call: LazyCall<SessionOptions, R>,
+    call: LazyCall<AcquireRequest, R>,
 }
 
 impl_call!(Acquire<R> -> R);
 
+#[derive(Default)]
+struct AcquireRequest {
+    session: SessionOptions,
+    /// The lock or the semaphore. `None` for other guards, whose requests carry no reads.
+    lock: Option<(Result<LockRule>, ContenderQuery)>,
+    reads: Vec<Op>,
+}
+
+/// What the request for a lock returns: a guard, and perhaps the results of reads.
+trait Grant: Sized + Send + 'static {
+    /// The reads of the request.
+    type Reads: Send + Sync;
+
+    /// Checks `ops`, and lets the entries of `rule` carry them.
+    fn prepare(rule: LockRule, ops: Vec<Op>) -> Result<(LockRule, Self::Reads)>;
+
+    fn complete(
+        entered: Entered,
+        reads: &Self::Reads,
+        context: &CallContext,
+    ) -> impl Future<Output = Result<Self>> + Send;
+}
+
+impl Grant for LockGuard {
+    type Reads = ();
+
+    fn prepare(rule: LockRule, _: Vec<Op>) -> Result<(LockRule, ())> {
+        Ok((rule, ()))
+    }
+
+    fn complete(entered: Entered, (): &(), _: &CallContext) -> impl Future<Output = Result<Self>> {
+        std::future::ready(Ok(entered.guard))
+    }
+}
+
+impl Grant for (LockGuard, TxnResponse) {
+    type Reads = Arc<GrantReads>;
+
+    fn prepare(rule: LockRule, ops: Vec<Op>) -> Result<(LockRule, Self::Reads)> {
+        let reads = Arc::new(GrantReads::new(&rule.entry.queue.store, ops)?);
+        Ok((rule.with_reads(Arc::clone(&reads)), reads))
+    }
+
+    async fn complete(
+        entered: Entered,
+        reads: &Self::Reads,
+        context: &CallContext,
+    ) -> Result<Self> {
+        let Entered { guard, reads: carried, .. } = entered;
+        // Carried reads can fail because of a compaction, which the later ones survive.
+        if let Some(carried) = carried
+            && let Ok(response) = reads.convert(carried).await
+        {
+            return Ok((guard, response));
+        }
+        match repeat_after_timeout(|| reads.run(context)).await {
+            // The reads may have seen the writes of the next holder.
+            Ok(_) if guard.is_lost() => Err(guard.entry().lost_error()),
+            Ok(response) => Ok((guard, response)),
+            Err(error) => {
+                // If this fails, the node deletes the entry in the background.
+                let _ = Box::pin(guard.leave(context)).await;
+                Err(Error::without_effect(error))
+            }
+        }
+    }
+}
+
+impl AcquireRequest {
+    /// Creates the call that waits for its turn.
+    fn waiting<G: Grant>(self) -> Call<G> {
+        let Self { session, lock, reads } = self;
+        let (rule, contenders) = lock.expect("only the request for a lock makes this call");
+        let own_lease = session.own_lease();
+        let call = Call::new(contenders.store(), async move |context| {
+            let (rule, reads) = &G::prepare(rule?, reads)?;
+            let started_at = context.store.now();
+            let sessions = SessionSource::new(&context.store, SessionKind::Shared, session)?;
+            let context = &context.for_retries();
+            let attempt = |session_ref: SessionRef, entered| async move {
+                let entered = rule.acquire(&session_ref, entered, context).await?;
+                G::complete(hand_over(entered, started_at).await?, reads, context).await
+            };
+            sessions.wait_in_queue(context, Some(&rule.entry), attempt).await
+        });
+        let remedy = "to acquire a lock without waiting, call `try_acquire`, `try_read` or \
+                      `try_write`";
+        let call = call.waits_until("the lock was acquired").refuse_zero_timeout(remedy);
+        call.explain_timeout(move |token| {
+            contenders.store().count_lock_event(|| LockEvent::TimedOut);
+            contenders.describe(own_lease, token)
+        })
+    }
+
+    /// Creates the call that acquires a lock only if it need not wait.
+    fn trying<G: Grant>(self) -> Call<Option<G>> {
+        let Self { session, lock, reads } = self;
+        let (rule, contenders) = lock.expect("only the request for a lock makes this call");
+        let call = Call::new(contenders.store(), async move |context| {
+            let (rule, reads) = &G::prepare(rule?, reads)?;
+            let context = &context;
+            let started_at = context.store.now();
+            let sessions = &SessionSource::new(&context.store, SessionKind::Shared, session)?;
+            let attempt = |session_ref: SessionRef| async move {
+                let Some(entered) = rule.try_acquire(&session_ref, context).await? else {
+                    return Ok(None);
+                };
+                G::complete(hand_over(entered, started_at).await?, reads, context).await.map(Some)
+            };
+            let looks_free = || rule.looks_free(context, || sessions.is_open(&context.store));
+            sessions.try_now(context, looks_free, attempt).await
+        });
+        call.waits_until("the attempt completed").refuse_zero_timeout(REMOVE_TIMEOUT)
+    }
+}
+
+impl fmt::Debug for AcquireRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.session.fmt(f)
+    }
+}
+
 impl Acquire {
     /// Creates a request that waits for its turn.
     pub(super) fn waiting(rule: Result<LockRule>, contenders: ContenderQuery) -> Self {
-        Self::new(move |options| {
-            let own_lease = options.own_lease();
-            let call = Call::new(contenders.store(), async move |context| {
-                let rule = &rule?;
-                let started_at = context.store.now();
-                let sessions = SessionSource::new(&context.store, SessionKind::Shared, options)?;
-                let context = &context.for_retries();
-                let attempt = |session_ref: SessionRef| async move {
-                    hand_over(rule.acquire(&session_ref, context).await?, started_at).await
-                };
-                sessions.wait(context, attempt).await
-            });
-            let remedy = "to acquire a lock without waiting, call `try_acquire`, `try_read` or \
-                          `try_write`";
-            let call = call.waits_until("the lock was acquired").refuse_zero_timeout(remedy);
-            call.explain_timeout(move |token| {
-                contenders.store().count_lock_event(|| LockEvent::TimedOut);
-                contenders.describe(own_lease, token)
-            })
-        })
+        let request =
+            AcquireRequest { lock: Some((rule, contenders)), ..AcquireRequest::default() };
+        Self { call: LazyCall::new(request, AcquireRequest::waiting) }
+    }
+
+    /// Adds reads that run at the grant. The request then returns the guard and their results.
+    ///
+    /// The reads see one state of the store, which has all writes of the earlier holders. They are
+    /// linearizable, but need no round trip of their own. Only a client that has waited for the
+    /// lock needs one, to its member. Pass several reads as a tuple or a list, as for
+    /// [`Txn::then`](crate::txn::Txn::then).
+    ///
+    /// The request fails with [`is_invalid`](Error::is_invalid) if an operation is not a get or a
+    /// range, or if the request was polled before. It also has the errors of the reads. If one of
+    /// them fails, the lock is released.
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// store.put("shoes", "41").await?;
+    ///
+    /// let (guard, read) = store.lock("stock").acquire().then(store.get("shoes")).await?;
+    /// assert_eq!(read.get(0)?.kv.as_ref().unwrap().value(), b"41");
+    /// guard.release().then(store.put("shoes", "40")).await?;
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
+    /// ```
+    pub fn then<Shape>(mut self, reads: impl IntoOps<Shape>) -> Acquire<(LockGuard, TxnResponse)> {
+        self.call.change_options(|request| reads.append_to(&mut request.reads));
+        Acquire { call: self.call.remake(AcquireRequest::waiting) }
     }
 }
 
 impl Acquire<Option<LockGuard>> {
     /// Creates a request that acquires a lock only if it need not wait.
     pub(super) fn trying(rule: Result<LockRule>, contenders: ContenderQuery) -> Self {
-        Self::new(move |options| {
-            let call = Call::new(contenders.store(), async move |context| {
-                let rule = &rule?;
-                let context = &context;
-                let started_at = context.store.now();
-                let sessions = SessionSource::new(&context.store, SessionKind::Shared, options)?;
-                let attempt = |session_ref: SessionRef| async move {
-                    match rule.try_acquire(&session_ref, context).await? {
-                        Some(guard) => hand_over(guard, started_at).await.map(Some),
-                        None => Ok(None),
-                    }
-                };
-                sessions.try_now(context, || rule.looks_free(context), attempt).await
-            });
-            call.waits_until("the attempt completed").refuse_zero_timeout(REMOVE_TIMEOUT)
-        })
+        let request =
+            AcquireRequest { lock: Some((rule, contenders)), ..AcquireRequest::default() };
+        Self { call: LazyCall::new(request, AcquireRequest::trying) }
+    }
+
+    /// Adds reads that run if the lock is granted, as for a request that waits.
+    pub fn then<Shape>(
+        mut self,
+        reads: impl IntoOps<Shape>,
+    ) -> Acquire<Option<(LockGuard, TxnResponse)>> {
+        self.call.change_options(|request| reads.append_to(&mut request.reads));
+        Acquire { call: self.call.remake(AcquireRequest::trying) }
     }
 }
 
 impl<R> Acquire<R> {
     pub(super) fn new(make: impl FnOnce(SessionOptions) -> Call<R> + Send + 'static) -> Self {
-        Self { call: LazyCall::new(SessionOptions::default(), make) }
+        let make = |request: AcquireRequest| make(request.session);
+        Self { call: LazyCall::new(AcquireRequest::default(), make) }
     }
 
     /// Sets the TTL of the session: how long others wait after this process has died.
@@ -132,7 +262,7 @@ impl<R> Acquire<R> {
     /// minimum. The TTL does not limit how long a living process holds the guard. Each distinct TTL
     /// needs another shared session, so do not compute one for each request.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.call.change_options(|options| options.ttl = Some(ttl));
+        self.call.change_options(|request| request.session.ttl = Some(ttl));
         self
     }
 
@@ -141,7 +271,7 @@ impl<R> Acquire<R> {
     /// Fenced writes and tokens stay safe, but `valid_until` promises nothing: see
     /// [`OpenSession::end_on_crash`](crate::lease::OpenSession::end_on_crash).
     pub fn end_on_crash(mut self) -> Self {
-        self.call.change_options(|options| options.ends_on_crash = true);
+        self.call.change_options(|request| request.session.ends_on_crash = true);
         self
     }
 
@@ -166,14 +296,14 @@ impl<R> Acquire<R> {
     /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn session(mut self, session: &Session) -> Self {
-        self.call.change_options(|options| options.own = Some(session.into()));
+        self.call.change_options(|request| request.session.own = Some(session.into()));
         self
     }
 }
 
-/// Makes `guard` the guard of a direct call, and counts it in the metrics.
-async fn hand_over(guard: LockGuard, started_at: Instant) -> Result<LockGuard> {
-    let mut guard = guard.for_caller().await?;
+/// Prepares a holder for a direct call, and counts it in the metrics.
+async fn hand_over(entered: Entered, started_at: Instant) -> Result<Entered> {
+    let mut guard = entered.guard.for_caller().await?;
     guard.count_grant(started_at);
-    Ok(guard)
+    Ok(Entered { guard, ..entered })
 }

@@ -7,8 +7,11 @@ use std::fmt;
 use std::time::Duration;
 
 use super::role::DEFAULT_TTL;
+use super::wait_queue::{Entered, FirstEntry};
 use crate::api::call::CallContext;
-use crate::api::{SessionHold, SessionRef, Store, check_guards_allowed, run_fenced};
+use crate::api::{
+    LeaseChoice, SessionHold, SessionRef, SessionTerms, Store, check_guards_allowed, run_fenced,
+};
 use crate::base::ids::LeaseId;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -48,12 +51,23 @@ impl SessionSource {
         context: &CallContext,
         attempt: impl Fn(SessionRef) -> F,
     ) -> Result<T> {
+        self.wait_in_queue(context, None, |session_ref, _| attempt(session_ref)).await
+    }
+
+    /// Like [`wait`](Self::wait). If that opens a session, `attempt` may receive the `first` entry.
+    pub(super) async fn wait_in_queue<T, F: Future<Output = Result<T>>>(
+        &self,
+        context: &CallContext,
+        first: Option<&FirstEntry>,
+        attempt: impl Fn(SessionRef, Option<Entered>) -> F,
+    ) -> Result<T> {
         let store = &context.store;
         loop {
             // The grant is repeated after a timeout, so it needs the time of a repeated request.
             let timeout = context.request_timeout().max(store.backend_limits().retry_timeout());
-            let session = repeat_after_timeout(|| self.next(store, timeout)).await?;
-            match session.run(attempt(SessionRef::clone(&session))).await {
+            let next = || self.next(context, timeout, first);
+            let (session, entered) = repeat_after_timeout(next).await?;
+            match session.run(attempt(SessionRef::clone(&session), entered)).await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => self.recover(store, &session, error).await?,
             }
@@ -83,7 +97,7 @@ impl SessionSource {
             if !is_possible {
                 return Ok(None);
             }
-            let session = self.next(store, context.request_timeout()).await?;
+            let (session, _) = self.next(context, context.request_timeout(), None).await?;
             match session.run(attempt(SessionRef::clone(&session))).await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => self.recover(store, &session, error).await?,
@@ -91,21 +105,47 @@ impl SessionSource {
         }
     }
 
+    /// Returns whether the next attempt needs no grant.
+    pub(super) fn is_open(&self, store: &Store) -> bool {
+        match *self {
+            Self::Opened { kind, ttl, ends_on_crash } => {
+                kind == SessionKind::Shared
+                    && SessionHold::is_shared_open(store, ttl, ends_on_crash)
+            }
+            Self::Own(_) => true,
+        }
+    }
+
     /// Returns the session for the next attempt. `timeout` applies to its grant.
-    async fn next(&self, store: &Store, timeout: Duration) -> Result<SessionHold> {
+    async fn next(
+        &self,
+        context: &CallContext,
+        timeout: Duration,
+        first: Option<&FirstEntry>,
+    ) -> Result<(SessionHold, Option<Entered>)> {
+        let store = &context.store;
         check_guards_allowed(store)?;
-        let (kind, ttl, ends_on_crash) = match self {
-            Self::Opened { kind, ttl, ends_on_crash } => (*kind, *ttl, *ends_on_crash),
-            Self::Own(session) => return Ok(session.clone()),
+        let (kind, terms) = match *self {
+            Self::Opened { kind, ttl, ends_on_crash } => {
+                (kind, SessionTerms { ttl, is_tied: ends_on_crash, timeout })
+            }
+            Self::Own(ref session) => return Ok((session.clone(), None)),
+        };
+        let choice = LeaseChoice::default();
+        let open = async {
+            let choice = first.map(|_| &choice);
+            match kind {
+                SessionKind::Shared => SessionHold::shared(store, terms, choice).await,
+                SessionKind::Private => {
+                    let session = Box::pin(terms.open(&store.unfenced(), choice)).await?;
+                    Ok(SessionHold::from(&session))
+                }
+            }
         };
         let open = async {
-            match kind {
-                SessionKind::Shared => {
-                    SessionHold::shared(store, ttl, ends_on_crash, timeout).await
-                }
-                SessionKind::Private => {
-                    Box::pin(SessionHold::private(store, ttl, ends_on_crash, timeout)).await
-                }
+            match first {
+                Some(first) => first.enter_with(context, &choice, open, |hold| hold).await,
+                None => Ok((open.await?, None)),
             }
         };
         run_fenced(store, open).await

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::shared::NodeShared;
 use crate::base::format::Format;
-use crate::base::ids::{LeaseId, NodeId, Term};
+use crate::base::ids::{Index, LeaseId, NodeId, Term};
 use crate::base::role_records::RoleRecords;
 use crate::base::sync::atomic::Ordering;
 use crate::base::sync::thread;
@@ -188,6 +188,10 @@ impl LocalData for NodeShared {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.with_core(|core| Some(core.machine().members().get(member)?.name.clone()))
+    }
+
+    fn applied(&self) -> Index {
+        self.with_core(|core| core.machine().applied().0)
     }
 
     fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::{CallerState, HolderId, HolderReserve, Request, ReserveSlot, Response, quota};
 use crate::base::codec::impl_encode;
 use crate::base::format::{Format, FormatRange};
-use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
+use crate::base::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 use crate::base::role_records::RoleRecords;
 use crate::base::sync::oneshot;
 use crate::base::time::{Instant, timeouts};
@@ -42,6 +42,11 @@ pub trait Backend: Scheduler {
     fn info(&self) -> BackendInfo;
 
     fn limits(&self) -> Limits;
+
+    /// Returns whether the cluster accepts a grant with an id that this backend has chosen.
+    fn chooses_lease_ids(&self) -> bool {
+        true
+    }
 
     /// Returns the timeout of a request whose caller has set none.
     fn default_timeout(&self) -> Duration {
@@ -201,6 +206,9 @@ pub trait LocalData {
 
     /// Returns whether this member refuses data for which the disks of a quorum have room.
     fn is_in_full_minority(&self) -> bool;
+
+    /// Returns the index of an entry that this member has applied, usually the last one.
+    fn applied(&self) -> Index;
 
     /// Returns the name of a member, as far as this member knows.
     fn member_name(&self, member: NodeId) -> Option<String>;

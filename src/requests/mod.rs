@@ -70,6 +70,8 @@ pub use self::leaderships::RegisteredLeadership;
 pub use self::leases::holders::MAX_PENDING_DELETIONS;
 pub use self::leases::holders::{HolderState, ManagedLeaseId, PendingDeletion, closing_error};
 pub use self::leases::leaving::LeavingKey;
+#[cfg(test)]
+pub use self::leases::managed::LeaseSource;
 pub use self::leases::managed::holds::{HoldKind, WaiterKey};
 pub use self::leases::managed::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseState, ManagedLease, UnclaimedLease, deadline,

@@ -11,10 +11,14 @@
 //!     9    from 2, #9: put a, for origin 7, #1        repeated: put at revision 2
 //! ```
 //!
-//! The id of an origin is the index of the entry that opened it, so no id is used twice. Origins do
-//! not expire. If [`MAX_ORIGINS`] origins exist, opening another one evicts the least recently used
-//! origin. A write of an evicted origin is rejected and never creates a window, so it is never
-//! applied twice.
+//! The id of such an origin is the index of the entry that opened it, so no id is used twice.
+//! Origins do not expire. If [`MAX_ORIGINS`] origins exist, opening another one evicts the least
+//! recently used origin. A write of an evicted origin is rejected and never creates a window, so it
+//! is never applied twice.
+//!
+//! From format 2 on, a client chooses the id of its first origin, so that its first write need not
+//! wait for the id. A delayed request must not open that origin again after an eviction. So the
+//! request names an index from before its first copy was sent: see [`ChosenOrigin`].
 
 use std::collections::BTreeMap;
 
@@ -33,6 +37,30 @@ pub const MAX_ORIGINS: usize = 4096;
 /// The maximum number of sequence numbers in a client's dedup window. The window begins at the
 /// watermark: the lowest sequence number for which the client still awaits a response.
 pub const CLIENT_WINDOW: usize = 256;
+
+/// The bit that distinguishes a chosen id from the index of an entry.
+const CHOSEN_BIT: u64 = 1 << 63;
+
+/// An origin whose id its client has chosen.
+///
+/// It can be opened only while less than half of the table was used after `since`. An eviction
+/// takes the oldest of at least that many origins, so it cannot have taken this one. The number of
+/// such origins never falls, so a refusal is final.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChosenOrigin {
+    /// The random id of the client.
+    pub client: u64,
+    /// An entry that was applied before the client first used the origin.
+    pub since: Index,
+}
+
+impl_encode!(struct ChosenOrigin { client, since });
+
+impl ChosenOrigin {
+    pub fn id(self) -> Index {
+        Index::new(self.client | CHOSEN_BIT)
+    }
+}
 
 /// The origins of all clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,16 +101,30 @@ impl ClientWrite {
 }
 
 impl ClientOrigins {
-    /// Opens an origin with the id `index`. If this evicts another origin, adds the cost of the
-    /// eviction to `examined`.
+    /// Opens an origin in the entry at `index`, which is also its id unless the id is `chosen`.
+    ///
+    /// Adds the cost to `examined`.
     pub(super) fn open(
         &mut self,
         name: &[u8],
+        chosen: Option<ChosenOrigin>,
         index: Index,
         max_origins: usize,
         examined: &mut usize,
     ) -> CommandResponse {
-        if !is_valid_name(name) {
+        let id = chosen.map_or(index, ChosenOrigin::id);
+        let mut may_open = is_valid_name(name);
+        match (self.by_id.get(&id), chosen) {
+            (Some(origin), _) if origin.name == name => return CommandResponse::OriginOpened(id),
+            (Some(_), _) => may_open = false,
+            (None, Some(ChosenOrigin { since, .. })) => {
+                *examined += self.by_id.len();
+                let newer = self.by_id.values().filter(|origin| origin.last_use > since).count();
+                may_open &= newer < max_origins / 2;
+            }
+            (None, None) => {}
+        }
+        if !may_open {
             return CommandResponse::Rejected(Rejection::OriginUnknown);
         }
         if self.by_id.len() >= max_origins {
@@ -92,8 +134,8 @@ impl ClientOrigins {
         // Copy the name. A slice would keep the command's whole message in memory.
         let name = Bytes::copy_from_slice(name);
         let responses = ResponseSlots::new(0);
-        self.by_id.insert(index, ClientOrigin { name, last_use: index, responses });
-        CommandResponse::OriginOpened(index)
+        self.by_id.insert(id, ClientOrigin { name, last_use: index, responses });
+        CommandResponse::OriginOpened(id)
     }
 
     /// Removes the least recently used origin.
@@ -136,8 +178,9 @@ impl ClientOrigins {
     pub(super) fn is_valid(&self, applied: Index) -> bool {
         self.by_id.len() <= MAX_ORIGINS
             && self.iter().all(|(id, origin)| {
+                let opened_at = if id.get() & CHOSEN_BIT == 0 { id } else { Index::default() };
                 is_valid_name(&origin.name)
-                    && (id..=applied).contains(&origin.last_use)
+                    && (opened_at..=applied).contains(&origin.last_use)
                     && origin.responses.is_valid()
             })
     }

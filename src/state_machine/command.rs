@@ -26,6 +26,7 @@ pub use self::encoded::EncodedCommand;
 pub(super) use self::properties::ClockUse;
 pub use self::properties::{AllowedSender, CommandProperties, CommandPurpose};
 use super::attributes::{AttributeChanges, check_attribute_changes};
+use super::client_origins::ChosenOrigin;
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
 use super::members::{Announcement, MemberChange, MemberRejection};
@@ -112,6 +113,11 @@ pub enum Command {
         /// The name of the client, of 1 to 255 bytes.
         name: Bytes,
     },
+    /// Like `OpenOrigin`, with an id that the client has chosen. A repetition changes nothing.
+    OpenChosenOrigin {
+        name: Bytes,
+        origin: ChosenOrigin,
+    },
     /// Changes nothing: the members compare their states at this entry. Only the leader proposes
     /// it, directly to its own log.
     CheckState,
@@ -161,6 +167,7 @@ macro_rules! keyless_command {
             | Command::Continue
             | Command::SetAttributes(_)
             | Command::OpenOrigin { .. }
+            | Command::OpenChosenOrigin { .. }
             | Command::CheckState
             | Command::Padding { .. }
             | Command::ProcessGone { .. }
@@ -242,6 +249,7 @@ impl Command {
             | Self::ProcessGone { .. }
             | Self::ProcessConnected { .. }
             | Self::OpenOrigin { .. }
+            | Self::OpenChosenOrigin { .. }
             | Self::RaiseFormat { .. }
             | Self::FinishChange { .. } => true,
         };

@@ -211,7 +211,11 @@ impl StateMachine {
                 Ok(CommandResponse::Renewed(renewed))
             }
             Command::OpenOrigin { name } => {
-                Ok(clients.open(&name, entry.index, self.limits.max_origins, examined))
+                Ok(clients.open(&name, None, entry.index, self.limits.max_origins, examined))
+            }
+            Command::OpenChosenOrigin { name, origin } => {
+                let max_origins = self.limits.max_origins;
+                Ok(clients.open(&name, Some(origin), entry.index, max_origins, examined))
             }
             Command::Tick { .. }
             | Command::WallTime { .. }

@@ -105,7 +105,7 @@ pub use attributes::{
     AttributeChanges, AttributeTable, AttributesVersion, check_attribute_changes,
 };
 pub use backup::{BackupHead, BackupLease, BackupVersion};
-pub use client_origins::{CLIENT_WINDOW, ClientWrite, MAX_ORIGINS};
+pub use client_origins::{CLIENT_WINDOW, ChosenOrigin, ClientWrite, MAX_ORIGINS};
 #[cfg(test)]
 pub use clock::LeaseClock;
 pub use clock::TickDemand;
@@ -136,7 +136,7 @@ pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{SnapshotHead, StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 pub use wait_queues::{
-    EntryChange, EntryRole, PRIORITY_MARKER, QueueSummary, Sharing, Turn, TurnQuery,
+    EntryChange, EntryRole, PRIORITY_MARKER, QueueBusy, QueueSummary, Sharing, Turn, TurnQuery,
     entry_priority, entry_suffix, is_reader, queue_directory,
 };
 

@@ -129,6 +129,11 @@ pub enum Turn {
     OtherPermits(u64),
 }
 
+/// The cause of the error for an entry that a member has not proposed, because it would wait.
+#[derive(Debug, thiserror::Error)]
+#[error("another caller holds the lock")]
+pub struct QueueBusy;
+
 impl_encode!(struct TurnQuery { key, token, role });
 impl_encode!(enum EntryRole { 1: Waiter, 2: Candidate(priority), 3: Leader(priority) });
 impl_encode!(enum Turn { 1: Waiting, 2: Granted, 3: Outranked, 4: Gone, 5: OtherPermits(count) });

@@ -40,6 +40,9 @@ pub(super) trait Runtime: Send + Sync {
         max_holders: usize,
     ) -> Option<QueueSummary>;
 
+    /// Returns the last entry that a member has applied, unless it is down or the world is locked.
+    fn applied(&self, position: usize) -> Option<Index>;
+
     /// Returns the outage of a member. Returns `None` if the member is down or the world is locked.
     fn outage(&self, position: usize) -> Option<(Instant, String)>;
 
@@ -310,6 +313,13 @@ impl LocalData for SimBackend {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.names.lock().by_id.get(&member).cloned()
+    }
+
+    fn applied(&self) -> Index {
+        self.runtime
+            .upgrade()
+            .and_then(|runtime| runtime.applied(self.position))
+            .unwrap_or_default()
     }
 
     fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {

@@ -11,6 +11,7 @@ use crate::backend::Runtime;
 use crate::failure::Failure;
 use crate::tasks::Tasks;
 use crate::world::World;
+use quorate::Index;
 use quorate::LeaseId;
 use quorate::internals::{Instant, QueueSummary};
 
@@ -126,6 +127,10 @@ impl Runtime for Simulation {
         let world = self.world.try_lock()?;
         let core = world.machines[position].core()?;
         Some(core.machine().queue_summary(directory, max_holders))
+    }
+
+    fn applied(&self, position: usize) -> Option<Index> {
+        Some(self.world.try_lock()?.machines[position].core()?.machine().applied().0)
     }
 
     fn outage(&self, position: usize) -> Option<(Instant, String)> {

@@ -80,7 +80,9 @@ pub(super) fn command(command: &Command) -> String {
         Command::SetAttributes(changes) => {
             format!("change attributes {}", list(changes.keys().map(quote)))
         }
-        Command::OpenOrigin { name } => format!("open an origin for client {}", quote(name)),
+        Command::OpenOrigin { name } | Command::OpenChosenOrigin { name, .. } => {
+            format!("open an origin for client {}", quote(name))
+        }
         Command::ProcessGone { process, grace, .. } => {
             format!("end the tied leases of {} after {grace} ms", lease_process(process))
         }

@@ -85,6 +85,8 @@ pub(crate) struct MethodCall<M: Method> {
     state: MethodCallState<M::Response>,
     /// Whether the call has submitted a request that [can take effect](Request::has_effect).
     has_effect: bool,
+    /// Whether the caller submits another request before it polls this call again.
+    is_followed: bool,
 }
 
 enum MethodCallState<R> {
@@ -101,7 +103,21 @@ enum MethodCallState<R> {
 impl<M: Method> MethodCall<M> {
     pub(crate) fn new(store: &Store, method: M) -> Self {
         let state = MethodCallState::New;
-        Self { store: store.clone(), timeout: None, method, state, has_effect: false }
+        Self {
+            store: store.clone(),
+            timeout: None,
+            method,
+            state,
+            has_effect: false,
+            is_followed: false,
+        }
+    }
+
+    /// Lets the first poll only submit the request, so that the caller's next request joins its
+    /// batch, and both need only one sync.
+    pub(crate) fn sharing_next_commit(mut self) -> Self {
+        self.is_followed = true;
+        self
     }
 
     pub(crate) fn store(&self) -> &Store {
@@ -181,7 +197,7 @@ impl<M: Method> MethodCall<M> {
 
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<M::Response>> {
         if matches!(self.state, MethodCallState::New) {
-            let mode = if self.store.backend().is_busy() {
+            let mode = if self.is_followed || self.store.backend().is_busy() {
                 SubmitMode::Batched
             } else {
                 SubmitMode::Async

@@ -459,7 +459,7 @@ impl FakeNodeState {
             &self.caller_state.holders,
         ));
         self.managed_leases.push(Arc::clone(&managed));
-        LeaseOpened::Managed(UnclaimedLease::granted(managed))
+        LeaseOpened::Managed(UnclaimedLease::new(managed, crate::requests::LeaseSource::Granted))
     }
 
     fn lease_info(&self, id: LeaseId, filter: &LeaseFilter) -> Option<LeaseInfo> {
@@ -727,6 +727,10 @@ impl LocalData for FakeNode {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         Some(self.state.lock().machine.members().get(member)?.name.clone())
+    }
+
+    fn applied(&self) -> crate::base::ids::Index {
+        self.state.lock().machine.applied().0
     }
 
     fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {

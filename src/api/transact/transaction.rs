@@ -13,6 +13,7 @@ use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
 use crate::api::write_back::{Merge, UnmergedPut, merge_values};
 use crate::base::ids::{LeaseId, Revision};
+use crate::base::sync::OnceLock;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER, RangeSet, ReservedKeys};
 use crate::requests::Freshness;
@@ -21,12 +22,20 @@ use crate::state_machine::txn::{
     PutCommand, TxnCommand,
 };
 
+/// The maximum size of the keys that an attempt on a client remembers.
+const MAX_FETCHED_BYTES: usize = 16 << 20;
+
+/// The memory of a remembered key in addition to its data.
+const FETCHED_OVERHEAD_BYTES: usize = 160;
+
 /// Reads and buffers writes for a function of [`Store::transact`](crate::Store::transact).
 ///
 /// All reads see one state of the store, with the function's own writes applied to it. On a node
-/// they use the data of the member. On a client, each read is a request. After a read has failed,
-/// the attempt never commits: the function runs again if the state was compacted, and otherwise the
-/// request fails with the error of the read.
+/// they use the data of the member. On a client, the first read chooses that state, and each new key
+/// or range is a request: [`prefetch`](Self::prefetch) reads several keys with one.
+///
+/// After a read has failed, the attempt never commits: the function runs again if the state was
+/// compacted, and otherwise the request fails with the error of the read.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -51,8 +60,11 @@ pub struct Transaction {
     timeout: Option<Duration>,
     /// Whether the reads of ranges ask to skip reserved keys.
     pub(super) skips_reserved: bool,
-    /// The revision at which all reads are done.
-    revision: Revision,
+    /// The revision at which all reads are done. A client knows only an old one, so its first read
+    /// chooses the revision.
+    revision: OnceLock<Revision>,
+    /// The keys that a client has received, so that it need not request them again.
+    fetched: FetchedKeys,
     /// The keys that were read, each with its modification revision, or with 0 if the key did not
     /// exist.
     reads: BTreeMap<Bytes, Revision>,
@@ -72,6 +84,24 @@ pub struct Transaction {
     failed_read: Option<Error>,
 }
 
+/// Keys at the revision of an attempt, up to [`MAX_FETCHED_BYTES`]. `None` if a key does not exist.
+#[derive(Default)]
+struct FetchedKeys {
+    by_key: BTreeMap<Bytes, Option<KeyValue>>,
+    bytes: usize,
+}
+
+impl FetchedKeys {
+    fn insert(&mut self, key: Bytes, kv: Option<KeyValue>) {
+        let value_bytes = kv.as_ref().map_or(0, KeyValue::value_len);
+        let bytes = self.bytes + 2 * key.len() + value_bytes + FETCHED_OVERHEAD_BYTES;
+        if bytes <= MAX_FETCHED_BYTES {
+            self.bytes = bytes;
+            self.by_key.insert(key, kv);
+        }
+    }
+}
+
 /// A write that is applied when the transaction commits.
 enum BufferedWrite {
     Put(Bytes, LeaseId),
@@ -88,7 +118,12 @@ impl Transaction {
             store: store.clone(),
             timeout,
             skips_reserved: true,
-            revision: store.info().revision,
+            revision: if store.has_remote_reads() {
+                OnceLock::new()
+            } else {
+                store.info().revision.into()
+            },
+            fetched: FetchedKeys::default(),
             reads: BTreeMap::new(),
             ranges: RangeSet::default(),
             writes: BTreeMap::new(),
@@ -101,8 +136,72 @@ impl Transaction {
     }
 
     /// Returns the revision at which all reads are done.
+    ///
+    /// On a client, call this after the first read. Before it, this call chooses the last revision
+    /// that the client has seen, which can be old enough to cause a conflict.
     pub fn revision(&self) -> Revision {
-        self.revision
+        *self.revision.get_or_init(|| self.store.info().revision)
+    }
+
+    /// Reads keys with one request, so that the function's later reads of them need none.
+    ///
+    /// A key counts as read only when the function reads or writes it. This call has no effect on a
+    /// node, whose reads need no request. A client remembers up to 16 MiB in each attempt, and sends
+    /// one request for each `max_txn_ops` keys.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get).
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// store.put("left", "red").await?;
+    ///
+    /// let swap = store.transact(async |tx| {
+    ///     tx.prefetch(["left", "right"]).await?;
+    ///     let left = tx.get("left").await?.unwrap_or_default();
+    ///     let right = tx.get("right").await?.unwrap_or_default();
+    ///     tx.put("left", right)?;
+    ///     tx.put("right", left)
+    /// });
+    /// swap.await?;
+    /// assert_eq!(store.get("right").await?.kv.unwrap().value(), b"red");
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
+    /// ```
+    pub fn prefetch(
+        &mut self,
+        keys: impl IntoIterator<Item: IntoBytes>,
+    ) -> impl Future<Output = Result<()>> + Send {
+        // The future holds no iterator, whose closure could keep it from being `Send`.
+        let scope = self.store.scope();
+        let keys = keys.into_iter().map(|key| scope.full_key(key.into_bytes()));
+        let keys: Result<Vec<_>> = keys.collect();
+        async move { self.fetch(keys?).await }
+    }
+
+    async fn fetch(&mut self, mut keys: Vec<Bytes>) -> Result<()> {
+        // A node must refuse the same keys as a client.
+        keys.iter().try_for_each(|key| self.store.scope().check_read_key(key))?;
+        if !self.store.has_remote_reads() {
+            return Ok(());
+        }
+        keys.retain(|key| !self.fetched.by_key.contains_key(key));
+        for keys in keys.chunks(self.store.backend_limits().max_txn_ops) {
+            let kvs = match self.read_keys(keys, false).await {
+                Ok(kvs) => kvs,
+                // The values fit only into separate responses.
+                Err(error) if error.kind() == ErrorKind::TooLarge => continue,
+                Err(error) => {
+                    self.failed_read.get_or_insert_with(|| error.clone());
+                    return Err(error);
+                }
+            };
+            for (key, kv) in keys.iter().zip(kvs) {
+                self.fetched.insert(key.clone(), kv.map(|kv| self.store.scope().strip_kv(kv)));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the value of a key, including the writes of this transaction.
@@ -168,14 +267,17 @@ impl Transaction {
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
         let range = range.into();
-        let request = self.store.range(range.clone()).at(self.revision).serializable();
+        let request = self.store.range(range.clone()).at(self.read_revision()).serializable();
         let request = if self.skips_reserved { request } else { request.include_reserved() };
         let range = self.store.scope().full_range(range)?;
         let reserved = ReservedKeys::of_request(&range, self.skips_reserved);
         let mut result = BTreeMap::new();
-        for kv in self.read(request).await?.kvs {
+        let response = self.read(request).await?;
+        self.revision.get_or_init(|| response.header.revision);
+        for kv in response.kvs {
             let key = self.store.scope().full_key(Bytes::copy_from_slice(kv.key()))?;
             self.reads.insert(key.clone(), kv.mod_revision());
+            self.remember(&key, Some(&kv));
             self.merge_with(&key, Some(&kv))?;
             result.insert(key, kv.value_bytes());
         }
@@ -382,10 +484,29 @@ impl Transaction {
 
     /// Reads `key`, which must already include the scope's prefix.
     async fn read_key(&mut self, key: Bytes) -> Result<Option<KeyValue>> {
-        let request = self.store.get(self.store.scope().strip_key(&key));
-        let kv = self.read(request.at(self.revision).serializable()).await?.kv;
+        let kv = match self.fetched.by_key.get(&key) {
+            Some(kv) => kv.clone(),
+            None => {
+                let request = self.store.get(self.store.scope().strip_key(&key));
+                let response = self.read(request.at(self.read_revision()).serializable()).await?;
+                self.revision.get_or_init(|| response.header.revision);
+                self.remember(&key, response.kv.as_ref());
+                response.kv
+            }
+        };
         self.reads.insert(key, kv.as_ref().map_or_default(KeyValue::mod_revision));
         Ok(kv)
+    }
+
+    /// Returns the revision for a read, or 0 if the read chooses the newest one.
+    fn read_revision(&self) -> Revision {
+        self.revision.get().copied().unwrap_or_default()
+    }
+
+    fn remember(&mut self, key: &Bytes, kv: Option<&KeyValue>) {
+        if self.store.has_remote_reads() {
+            self.fetched.insert(key.clone(), kv.cloned());
+        }
     }
 
     /// Runs a read for the caller's closure. Records the first error in `failed_read`.
@@ -408,52 +529,62 @@ impl Transaction {
     /// because the modification revision of a missing key is 0.
     async fn read_written_keys(&mut self) -> Result<()> {
         let unread = self.writes.keys().filter(|key| !self.reads.contains_key(*key));
-        let unread: Vec<_> = unread.cloned().collect();
+        let (fetched, unread): (Vec<_>, Vec<_>) =
+            unread.cloned().partition(|key| self.fetched.by_key.contains_key(key));
+        for key in fetched {
+            self.read_key(key).await?;
+        }
         if unread.is_empty() {
             return Ok(());
         }
-        let responses = self.read_keys(&unread).await?;
-        for (key, response) in unread.into_iter().zip(responses) {
-            let OpCommandResponse::Range { page, .. } = response else {
-                return Err(mismatch_error());
-            };
-            let kv = page.kvs.first();
-            self.reads.insert(key, kv.map_or_default(KeyValue::mod_revision));
+        let kvs = self.read_keys(&unread, true).await?;
+        for (key, kv) in unread.into_iter().zip(kvs) {
+            self.reads.insert(key, kv.as_ref().map_or_default(KeyValue::mod_revision));
         }
         Ok(())
     }
 
-    /// Reads keys without their values, in one request.
-    async fn read_keys(&self, keys: &[Bytes]) -> Result<Vec<OpCommandResponse>> {
+    /// Reads keys in one request. Like them, the results have the prefix of the scope.
+    async fn read_keys(&self, keys: &[Bytes], keys_only: bool) -> Result<Vec<Option<KeyValue>>> {
+        let at = self.revision.get().copied();
         let success = keys.iter().map(|key| {
-            let query = Query::new(KeyRange::key(key.clone()));
-            OpCommand::Range(Query { at: Some(self.revision), keys_only: true, ..query })
+            OpCommand::Range(Query { at, keys_only, ..Query::new(KeyRange::key(key.clone())) })
         });
         let txn = TxnCommand { success: success.collect(), ..TxnCommand::default() };
         let freshness = Freshness { serializable: true, ..Freshness::default() };
         let mut request = TxnRequest::new(&self.store.unfenced(), Ok(txn), freshness, self.timeout);
-        Ok(poll_fn(|context| request.poll(context)).await?.responses)
+        let response = poll_fn(|context| request.poll(context)).await?;
+        self.revision.get_or_init(|| response.revision);
+        if response.responses.len() != keys.len() {
+            return Err(mismatch_error());
+        }
+        let kvs = response.responses.into_iter().map(|response| match response {
+            OpCommandResponse::Range { mut page, .. } => Ok(page.kvs.pop()),
+            _ => Err(mismatch_error()),
+        });
+        kvs.collect()
     }
 
-    /// Returns the transaction to commit, or `None` if the revision was compacted.
-    pub(super) async fn into_txn(mut self, isolation: Isolation) -> Result<Option<TxnCommand>> {
+    /// Returns the revision of the reads and the transaction to commit, or `None` if that revision
+    /// was compacted.
+    pub(super) async fn into_txn(
+        mut self,
+        isolation: Isolation,
+    ) -> Result<Option<(Revision, TxnCommand)>> {
         let reads = match self.failed_read.take() {
             Some(error) => Err(error),
             None if isolation == Isolation::SerializableSnapshot => self.read_written_keys().await,
             None => Ok(()),
         };
         match reads {
-            Ok(()) => Ok(Some(self.into_command(isolation))),
-            Err(error) if error.is_compacted() => {
-                // On a client, the response to an empty read has a newer revision.
-                self.read_keys(&[]).await?;
-                Ok(None)
-            }
+            Ok(()) => Ok(Some((self.revision(), self.into_command(isolation)))),
+            Err(error) if error.is_compacted() => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     fn into_command(self, isolation: Isolation) -> TxnCommand {
+        let revision = self.revision();
         let mut compares = Vec::new();
         let mut add_compare = |range: KeyRange, operator, revision| {
             compares.push(CompareCondition {
@@ -466,7 +597,7 @@ impl Transaction {
             // A range condition detects only puts. Deletions are detected by the conditions on the
             // individual keys that were read.
             for range in self.ranges.ranges() {
-                add_compare(range, CompareOperator::Less, self.revision.next());
+                add_compare(range, CompareOperator::Less, revision.next());
             }
             for (key, mod_revision) in self.reads {
                 add_compare(KeyRange::key(key), CompareOperator::Equal, mod_revision);
@@ -534,7 +665,7 @@ impl Transaction {
 impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Transaction")
-            .field("revision", &self.revision)
+            .field("revision", &self.revision.get())
             .field("reads", &self.reads.len())
             .field("writes", &self.writes.len())
             .finish_non_exhaustive()

@@ -190,7 +190,11 @@ impl TxnConverter {
         &self,
         response: TxnCommandResponse,
     ) -> Result<TxnResponse> {
-        let response = complete_reads(&self.store, response, None)?.complete().await?;
+        self.response(complete_reads(&self.store, response, None)?.complete().await?)
+    }
+
+    /// Converts a response whose reads are complete.
+    pub(super) fn response(&self, response: TxnCommandResponse) -> Result<TxnResponse> {
         TxnResponse::new(&self.op, &self.store, response)
     }
 

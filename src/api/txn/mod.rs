@@ -7,6 +7,7 @@
 
 mod call;
 mod compare;
+mod grant_reads;
 mod ops;
 mod response;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use std::time::Duration;
 pub(crate) use self::call::complete_reads;
 pub(super) use self::call::{TxnCall, TxnConverter, TxnRequest, txn_response};
 pub use self::compare::{Compare, IntoOperand, Operand};
+pub(crate) use self::grant_reads::GrantReads;
 pub(crate) use self::ops::check_handle;
 pub use self::ops::{IntoOps, Op};
 pub(super) use self::ops::{OpKind, PutOp};

@@ -27,6 +27,8 @@ pub(super) struct ClientLookups {
     delayed_monitors: BTreeMap<u64, Instant>,
     /// The ids of the lookups for which a `Cancel` frame must be sent.
     cancelled: Vec<u64>,
+    /// The id of the [first read](LookupKind::Connect), until a member has welcomed the client.
+    connect: Option<u64>,
     /// The number of pending reads, sent or not.
     reads: usize,
     /// The size of the pending reads.
@@ -42,6 +44,8 @@ pub(super) struct ClientLookups {
 pub(super) enum LookupKind {
     /// A read with this deadline.
     Read(Instant),
+    /// The read with which a new client waits for its first member.
+    Connect(Instant),
     Wait,
     /// A wait for the loss of a guard's key. It is sent after up to a heartbeat interval, because
     /// most guards are released sooner, and each monitor costs the member a watcher.
@@ -71,10 +75,17 @@ impl ClientLookups {
         response: ResponseSender,
     ) {
         let id = cx.next_id();
-        let deadline = if let LookupKind::Read(deadline) = kind { Some(deadline) } else { None };
+        let deadline = match kind {
+            LookupKind::Read(deadline) => Some(deadline),
+            LookupKind::Connect(deadline) => {
+                self.connect = Some(id);
+                Some(deadline)
+            }
+            LookupKind::Wait | LookupKind::Monitor => None,
+        };
         let pending = PendingLookup { lookup, deadline, response };
         match kind {
-            LookupKind::Read(deadline) => {
+            LookupKind::Read(deadline) | LookupKind::Connect(deadline) => {
                 cx.add_deadline(deadline);
                 self.reads += 1;
                 self.read_bytes += pending.bytes();
@@ -135,6 +146,13 @@ impl ClientLookups {
     }
 
     pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
+        // A member of a cluster makes a linearizable read before it welcomes a new client.
+        if let Some(id) = self.connect.take()
+            && cx.was_served()
+            && self.pending.contains_key(&id)
+        {
+            self.complete(cx, id, Response::Done);
+        }
         while let Some(id) = self.unsent_waits.pop_first().or_else(|| self.next_read()) {
             let pending = &self.pending[&id];
             // Check the size again: the client may have moved to a member with a lower limit since

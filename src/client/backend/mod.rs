@@ -8,6 +8,7 @@ mod balancer;
 mod connection;
 mod cursor;
 mod lookups;
+mod origin;
 mod outage;
 mod state;
 mod watchers;
@@ -111,7 +112,7 @@ impl Client {
     ) -> Call<Store> {
         let connect = Call::new(store, async |context| {
             start()?;
-            context.submit(read::Barrier).await?;
+            context.submit(read::Joined).await?;
             Ok(context.store)
         });
         connect.timeout(CONNECT_TIMEOUT)
@@ -252,6 +253,10 @@ impl Backend for ClientHandle {
 
     fn check_open(&self) -> Result<()> {
         self.0.check_open()
+    }
+
+    fn chooses_lease_ids(&self) -> bool {
+        self.0.state.lock().cx.chooses_lease_ids
     }
 
     fn can_disconnect(&self) -> bool {

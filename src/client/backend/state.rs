@@ -29,7 +29,7 @@ use crate::requests::{
     Limits, ManagedLease, ReadRequest, Request, RequestId, RequestLoad, Response, ResponseSender,
     SlowCallLog, Submission, Timers, WaitRequest, WriteRequest,
 };
-use crate::state_machine::Origin;
+use crate::state_machine::{ChosenOrigin, Origin};
 use crate::transport::Lane;
 
 /// The maximum number of requests that wait for a response. The same limit applies separately to
@@ -107,6 +107,8 @@ pub(super) struct ClientContext {
     /// Whether the client has ever requested a tied lease, which ends when the client's process is
     /// gone.
     pub(super) has_tied_leases: bool,
+    /// Whether the last welcome has allowed the client to choose the ids of its leases.
+    pub(super) chooses_lease_ids: bool,
     /// Set this to end the client when the current `Client::update` finishes. All calls then fail
     /// with this error.
     pub(super) end: Option<Error>,
@@ -137,6 +139,7 @@ impl ClientState {
             wakeups: ClientWakeups::default(),
             has_output: false,
             has_tied_leases: false,
+            chooses_lease_ids: false,
             end: None,
             last_id: 0,
         };
@@ -176,6 +179,9 @@ impl ClientState {
         let cx = &mut self.cx;
         match request {
             Request::Write(write) => self.writes.add(cx, write, deadline, response),
+            Request::Read(ReadRequest::Joined(_)) => {
+                self.lookups.add(cx, None, LookupKind::Connect(deadline), response);
+            }
             Request::Read(_) => {
                 self.lookups.add(cx, encoded_lookup, LookupKind::Read(deadline), response);
             }
@@ -216,7 +222,9 @@ impl ClientState {
             _ if request.is_wait_of_loop() => return Ok(None),
             _ if self.closing.is_some() => return Err(disconnected_error()),
             Request::Write(WriteRequest::Leave(_)) => return Err(node_only_error()),
-            Request::Write(_) | Request::Read(ReadRequest::Barrier(_)) => None,
+            Request::Write(_) | Request::Read(ReadRequest::Barrier(_) | ReadRequest::Joined(_)) => {
+                None
+            }
             _ => Some(encode_lookup(request).ok_or_else(node_only_error)?),
         };
         self.connection.check_not_refused()?;
@@ -423,13 +431,17 @@ impl ClientState {
                 }
                 return;
             }
-            MemberMessage::Welcome { format, cluster, member, limits, clients }
+            MemberMessage::Welcome { format, cluster, member, limits, clients, shortcuts }
                 if !is_welcomed
                     && FormatRange::SUPPORTED.contains(format)
                     && accepts_cluster(cluster)
                     && !limits.election_timeout.is_zero() =>
             {
                 cx.info.format = format;
+                cx.chooses_lease_ids = shortcuts.chooses_lease_ids;
+                if let Some((client, since)) = cx.info.client.zip(shortcuts.applied) {
+                    self.writes.origin.offer(ChosenOrigin { client, since });
+                }
                 self.on_welcome(cluster, member, limits, clients);
             }
             _ if !is_welcomed || revision < cx.info.revision => {

@@ -1,24 +1,25 @@
 //! Sends a client's writes. The *agent* (`PendingWrites` and `LeaseAgent`) numbers and retries
 //! them.
 //!
-//! Before its first write, a client requests an *origin*: an id under which every member records
-//! the responses to the client's last [`CLIENT_WINDOW`] writes. So a write is applied only once,
+//! Each write names the client's origin (`origin.rs`), under which every member records the
+//! responses to the client's last [`CLIENT_WINDOW`] writes. So a write is applied only once,
 //! even if the client sends it through several members. Writes beyond that window wait in the
 //! client. Lease renewals are harmless to repeat, so they need no origin and overtake all other
 //! writes.
 //!
 //! The cluster evicts unused origins. The client requests a new origin only after a member has
-//! reported the eviction and all writes in flight have been answered. This ensures that a delayed
-//! write is never applied after the cleanup that was meant to undo it. A write that only the
+//! reported the eviction and all writes in flight have been answered. A write that only the
 //! current member has seen is then resent with the new origin. A write that was also sent on an
 //! earlier link fails with an unknown outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use super::origin::OriginKeeper;
 use super::state::ClientContext;
 use crate::base::escaped::Escaped;
-use crate::base::ids::{ClusterId, Index};
+use crate::base::format::Format;
+use crate::base::ids::ClusterId;
 use crate::base::time::Instant;
 use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
 use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
@@ -28,7 +29,7 @@ use crate::requests::{
     ResponseSender, ResponseValue, WriteOwner, WriteRequest, must_repeat_cleanup, write,
 };
 use crate::state_machine::{
-    CLIENT_WINDOW, CommandResponse, Rejection, header_origin, without_header,
+    CLIENT_WINDOW, CommandResponse, QueueBusy, Rejection, Turn, header_origin, without_header,
 };
 use crate::transport::Lane;
 
@@ -38,7 +39,7 @@ const END_SESSIONS: RequestId = RequestId(0);
 pub(super) struct ClientWrites {
     pending: PendingWrites,
     pub(super) leases: LeaseAgent,
-    origin: OriginState,
+    pub(super) origin: OriginKeeper,
     callers: BTreeMap<RequestId, WriteCaller>,
     /// The callers' writes that wait because `pending` is full.
     backlog: VecDeque<BacklogWrite>,
@@ -52,16 +53,6 @@ pub(super) struct ClientWrites {
     have_sessions_ended: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OriginState {
-    /// The client has no origin. It requests one when a write needs it, but not before this time.
-    Missing(Instant),
-    Requested,
-    Open(Index),
-    /// The cluster has evicted the origin. Writes that use it may still be in flight.
-    Evicted,
-}
-
 /// A caller's write that has not been moved to `ClientWrites::pending` yet.
 struct BacklogWrite {
     id: RequestId,
@@ -72,8 +63,17 @@ struct BacklogWrite {
 struct WriteCaller {
     response: ResponseSender,
     bytes: usize,
-    /// Whether the write is a compaction that waits until the member has freed the memory.
-    is_physical: bool,
+    kind: WriteKind,
+}
+
+/// What the member does besides proposing a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteKind {
+    Plain,
+    /// It responds to a compaction only after it has freed the memory.
+    Physical,
+    /// It first checks that the entry of a wait queue need not wait.
+    Try,
 }
 
 impl ClientWrites {
@@ -81,7 +81,7 @@ impl ClientWrites {
         Self {
             pending: PendingWrites::new(),
             leases: LeaseAgent::new(heartbeat),
-            origin: OriginState::Missing(Instant::default()),
+            origin: OriginKeeper::new(),
             callers: BTreeMap::new(),
             backlog: VecDeque::new(),
             bytes: 0,
@@ -100,8 +100,12 @@ impl ClientWrites {
     ) {
         let id = RequestId(cx.next_id());
         let bytes = request.payload_bytes();
-        let is_physical = matches!(request, WriteRequest::Compact(_));
-        self.callers.insert(id, WriteCaller { response, bytes, is_physical });
+        let kind = match &request {
+            WriteRequest::Compact(_) => WriteKind::Physical,
+            WriteRequest::Command(command) if command.is_try => WriteKind::Try,
+            _ => WriteKind::Plain,
+        };
+        self.callers.insert(id, WriteCaller { response, bytes, kind });
         self.bytes += bytes;
         cx.has_tied_leases |=
             matches!(&request, WriteRequest::OpenLease(open) if open.opening.is_tied);
@@ -146,14 +150,12 @@ impl ClientWrites {
     pub(super) fn on_new_link(&mut self, now: Instant) {
         self.leases.managed.renew_tied(now);
         self.pending.rewind();
-        if self.origin == OriginState::Requested {
-            self.origin = OriginState::Missing(Instant::default());
-        }
+        self.origin.on_new_link();
     }
 
     pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         self.request_origin(cx, out);
-        let origin = if let OriginState::Open(origin) = self.origin { Some(origin) } else { None };
+        let origin = self.origin.id();
         if std::mem::take(&mut self.has_skipped) {
             self.pending.rewind();
         }
@@ -182,14 +184,21 @@ impl ClientWrites {
                 continue;
             }
             let write = self.pending.get(sequence).expect("the write is pending");
-            let is_physical =
-                matches!(write.owner, WriteOwner::Caller(id) if self.callers[&id].is_physical);
+            let kind = match write.owner {
+                WriteOwner::Caller(id) => self.callers[&id].kind,
+                _ => WriteKind::Plain,
+            };
+            let is_physical = kind == WriteKind::Physical;
+            // A later attempt could find the queue busy with the entry of an earlier one.
+            let is_try =
+                kind == WriteKind::Try && write.attempts == 1 && cx.info.format >= Format::SECOND;
             let watermark = self.pending.oldest_sequence();
             let timeout = write.deadline.since(cx.now);
             let origin = origin.unwrap_or_default();
             let lane = if write.is_renewal() { Lane::Urgent } else { Lane::Bulk };
             let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
-            out.send(lane, &ClientFrame::Write(write));
+            let frame = if is_try { ClientFrame::TryWrite } else { ClientFrame::Write };
+            out.send(lane, &frame(write));
         }
     }
 
@@ -197,31 +206,30 @@ impl ClientWrites {
     ///
     /// After an eviction, this first waits until no write that uses the old origin is in flight.
     fn request_origin(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
-        let is_in_flight = |write: &PendingWrite| {
-            !write.is_renewal() && cx.route.is_some_and(|route| write.is_sent_on(route))
-        };
-        if self.origin == OriginState::Evicted && !self.pending.iter().any(is_in_flight) {
-            self.origin = OriginState::Missing(cx.now);
+        let route = cx.route;
+        if self.origin.is_evicted() && !self.pending.iter().any(|write| is_in_flight(write, route))
+        {
+            self.origin.request_again(cx.now);
             self.fail_where(cx, |write| {
                 (write.attempts > 0 && !write.is_renewal()).then(evicted_error)
             });
         }
-        if matches!(self.origin, OriginState::Missing(at) if at <= cx.now)
-            && !self.pending.iter().all(PendingWrite::is_renewal)
-        {
-            self.origin = OriginState::Requested;
-            out.send(Lane::Bulk, &ClientFrame::OpenOrigin);
+        let is_waiting = || !self.pending.iter().all(PendingWrite::is_renewal);
+        if let Some(frame) = self.origin.request(cx.now, cx.info.format, is_waiting) {
+            out.send(Lane::Bulk, &frame);
         }
     }
 
     pub(super) fn on_origin(&mut self, cx: &mut ClientContext, response: Response) {
-        if self.origin != OriginState::Requested {
+        if !self.origin.is_requested() {
             return;
         }
-        self.origin = OriginState::Missing(cx.now.after(cx.heartbeat()));
+        let retry_at = cx.now.after(cx.heartbeat());
+        self.origin.request_again(retry_at);
         match response {
-            Response::Applied(CommandResponse::OriginOpened(origin)) => {
-                self.origin = OriginState::Open(origin);
+            Response::Applied(CommandResponse::OriginOpened(id)) => self.origin.on_opened(id),
+            Response::Applied(CommandResponse::Rejected(Rejection::OriginUnknown)) => {
+                self.origin.on_request_rejected(retry_at);
             }
             // The member has refused to open an origin. Fail the callers' waiting writes too,
             // because it would refuse them for the same reason.
@@ -232,8 +240,10 @@ impl ClientWrites {
                 ) =>
             {
                 let refusal = || Error::new(error.kind(), error.to_string());
+                let route = cx.route;
                 self.fail_where(cx, |write| {
-                    (write.owner.is_caller() && !write.is_renewal()).then(refusal)
+                    let is_waiting = !write.is_renewal() && !is_in_flight(write, route);
+                    (write.owner.is_caller() && is_waiting).then(refusal)
                 });
             }
             _ => {}
@@ -243,12 +253,15 @@ impl ClientWrites {
     pub(super) fn on_written(&mut self, cx: &mut ClientContext, sequence: u64, response: Response) {
         let is_sent = |write: &&PendingWrite| cx.route.is_some_and(|route| write.is_sent_on(route));
         let Some(write) = self.pending.get(sequence).filter(is_sent) else { return };
-        let result = response.into_result().and_then(|response| {
-            CommandResponse::from_response(response).map_err(Error::with_unknown_outcome)
+        let result = response.into_result().and_then(|response| match response {
+            Response::Turn(Turn::Waiting) => {
+                Err(Error::new(ErrorKind::Conflict, "cannot enter the queue").because(QueueBusy))
+            }
+            _ => CommandResponse::from_response(response).map_err(Error::with_unknown_outcome),
         });
         match result {
             Ok(CommandResponse::Rejected(Rejection::OriginUnknown)) => {
-                self.origin = OriginState::Evicted;
+                self.origin.on_write_rejected();
                 self.pending.retry(sequence, false);
             }
             Ok(response) => {
@@ -389,6 +402,11 @@ fn report_lost_cleanup(cluster: ClusterId, error: &Error) {
     tracing::warn!(
         %cluster, error = %Escaped(&error), "a client cannot clean up after a dropped call"
     );
+}
+
+/// Returns whether a write with an origin waits for its response on the link `route`.
+fn is_in_flight(write: &PendingWrite, route: Option<u64>) -> bool {
+    !write.is_renewal() && route.is_some_and(|route| write.is_sent_on(route))
 }
 
 fn is_cleanup(owner: &WriteOwner) -> bool {

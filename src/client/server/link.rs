@@ -33,7 +33,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValues;
 use crate::mvcc::watch::WatchSpec;
 use crate::requests::{BackendInfo, Limits, Response, read};
-use crate::state_machine::{Command, CommandPurpose, CommandResponse, decode_request};
+use crate::state_machine::{
+    ChosenOrigin, Command, CommandPurpose, CommandResponse, Turn, decode_request,
+};
 use crate::transport::Lane;
 
 /// The link stops processing frames while it has this many pending requests. A client that obeys
@@ -224,7 +226,7 @@ impl MemberLink {
             }
             match (self.stage, ClientFrame::decode(frame)?) {
                 (LinkStage::Welcomed(_), ClientFrame::Write(write)) if lane == Lane::Urgent => {
-                    self.relay(lane, write, bytes)?;
+                    self.relay(lane, write, bytes, false)?;
                 }
                 (_, ClientFrame::Goodbye) => {
                     // Discard the unsent output, which the client would never acknowledge.
@@ -249,7 +251,13 @@ impl MemberLink {
         self.stream.check()
     }
 
-    fn relay(&mut self, lane: Lane, write: RelayedWrite, bytes: usize) -> Result<(), Malformed> {
+    fn relay(
+        &mut self,
+        lane: Lane,
+        write: RelayedWrite,
+        bytes: usize,
+        is_try: bool,
+    ) -> Result<(), Malformed> {
         // Reject a duplicate of a pending write. Otherwise a client could send many small
         // duplicates, and each could cause a large response.
         if !self.writes.insert(write.sequence) {
@@ -263,7 +271,12 @@ impl MemberLink {
         let client = Arc::clone(&self.client);
         let sequence = write.sequence;
         self.spawn(lane, bytes, async move {
-            MemberMessage::Written { sequence, response: applied(client.relay(write).await) }
+            let response = if is_try && Box::pin(client.is_queue_busy(&write)).await {
+                Response::Turn(Turn::Waiting)
+            } else {
+                applied(client.relay(write).await)
+            };
+            MemberMessage::Written { sequence, response }
         });
         Ok(())
     }
@@ -281,18 +294,20 @@ impl MemberLink {
     }
 
     fn process(&mut self, frame: ClientFrame, bytes: usize) -> Result<(), Malformed> {
-        let client = Arc::clone(&self.client);
         match frame {
             ClientFrame::Hello { .. } | ClientFrame::Administer { .. } | ClientFrame::Goodbye => {
                 return Err(Malformed { what: "second hello" });
             }
-            ClientFrame::Write(write) => self.relay(Lane::Bulk, write, bytes)?,
-            ClientFrame::Ping { number } => self.ping = Some(number),
-            ClientFrame::OpenOrigin => {
-                self.spawn(Lane::Bulk, bytes, async move {
-                    MemberMessage::Origin(applied(client.open_origin().await))
-                });
+            ClientFrame::OpenChosenOrigin(_) | ClientFrame::TryWrite(_)
+                if self.format < Format::SECOND =>
+            {
+                return Err(Malformed { what: "format of a frame" });
             }
+            ClientFrame::Write(write) => self.relay(Lane::Bulk, write, bytes, false)?,
+            ClientFrame::TryWrite(write) => self.relay(Lane::Bulk, write, bytes, true)?,
+            ClientFrame::Ping { number } => self.ping = Some(number),
+            ClientFrame::OpenOrigin => self.open_origin(None, bytes),
+            ClientFrame::OpenChosenOrigin(origin) => self.open_origin(Some(origin), bytes),
             ClientFrame::Lookup { id, timeout, lookup } => {
                 self.look_up(id, lookup.as_ref(), timeout, bytes)?;
             }
@@ -300,7 +315,7 @@ impl MemberLink {
                 let from = Some(from.max(Revision::new(1)));
                 let spec = WatchSpec { from, filter, include_prev, ..WatchSpec::new(range) };
                 let started = match self.check_wait_room(bytes) {
-                    Ok(bytes) => self.watchers.start(&client.store, id, spec, bytes),
+                    Ok(bytes) => self.watchers.start(&self.client.store, id, spec, bytes),
                     Err(error) => Err(error),
                 };
                 if let Err(error) = started {
@@ -314,6 +329,13 @@ impl MemberLink {
             }
         }
         Ok(())
+    }
+
+    fn open_origin(&mut self, chosen: Option<ChosenOrigin>, bytes: usize) {
+        let client = Arc::clone(&self.client);
+        self.spawn(Lane::Bulk, bytes, async move {
+            MemberMessage::Origin(applied(client.open_origin(chosen).await))
+        });
     }
 
     fn look_up(

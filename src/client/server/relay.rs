@@ -17,9 +17,11 @@ use crate::base::codec::checksum;
 use crate::base::ids::LeaseId;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{HolderId, LocalData, response_lost, write};
+use crate::requests::{HolderId, LocalData, Lookup, Response, read, response_lost, write};
+use crate::state_machine::txn::OpCommand;
 use crate::state_machine::{
-    ClientStamp, Command, CommandResponse, EncodedCommand, KeyIdentity, Rejection, decode_request,
+    ChosenOrigin, ClientStamp, Command, CommandResponse, EncodedCommand, EntryRole, KeyIdentity,
+    Rejection, Turn, TurnQuery, decode_request,
 };
 
 /// A checked write, and what the member needs to complete its response.
@@ -34,10 +36,33 @@ struct PendingRelay {
 }
 
 impl ServedClient {
-    pub(super) async fn open_origin(&self) -> Result<CommandResponse> {
-        let command = EncodedCommand::new(&Command::OpenOrigin { name: self.name.clone() });
-        let timeout = self.store.backend_limits().retry_timeout();
-        check_proposer(self.server.store.submit(command, timeout).await?)
+    pub(super) async fn open_origin(
+        &self,
+        chosen: Option<ChosenOrigin>,
+    ) -> Result<CommandResponse> {
+        let name = self.name.clone();
+        let command = EncodedCommand::new(&match chosen {
+            Some(origin) => Command::OpenChosenOrigin { name, origin },
+            None => Command::OpenOrigin { name },
+        });
+        // Like a write, this call yields once, so the write that follows it shares its commit.
+        let mut call = PlainCall::plain(&self.server.store, command).sharing_next_commit();
+        call.set_timeout(self.store.backend_limits().retry_timeout());
+        check_proposer(poll_fn(|context| call.poll(context)).await?)
+    }
+
+    /// Returns whether the entry that `write` puts first would wait. `true` is linearizable.
+    ///
+    /// After an error, the write itself shows what is wrong.
+    pub(super) async fn is_queue_busy(&self, write: &RelayedWrite) -> bool {
+        let Ok((Command::Txn(txn), _)) = decode_request(write.command.clone()) else {
+            return false;
+        };
+        let Some(OpCommand::Put(put)) = txn.success.first() else { return false };
+        let query = TurnQuery { key: put.key.clone(), token: None, role: EntryRole::Waiter };
+        let timeout = write.timeout.min(self.store.backend_limits().retry_timeout());
+        let turn = self.look_up(Lookup::CurrentTurn(read::CurrentTurn { query }), timeout).await;
+        matches!(turn, Ok(Response::Turn(Turn::Waiting)))
     }
 
     /// Checks a write, and adds the client's stamp.

@@ -104,12 +104,15 @@ impl ClientResponses {
             *kv = kv.detached();
             bytes += KEY_OVERHEAD_BYTES;
         });
+        let key = (write.origin, write.sequence);
+        // A faulty client can open an evicted origin again, and reuse its sequence numbers.
+        if self.by_write.contains_key(&key) {
+            self.remove(key);
+        }
         let max_bytes = self.max_bytes;
         self.remove_oldest_while(|all_bytes, _| all_bytes + bytes > max_bytes);
         let kept = KeptResponse { response, bytes, completed_by: index, kept_at: now };
-        let key = (write.origin, write.sequence);
-        let replaced = self.by_write.insert(key, kept);
-        assert!(replaced.is_none(), "the write of a client is applied once");
+        self.by_write.insert(key, kept);
         self.by_age.insert(index, key);
         self.bytes += bytes;
         size

@@ -149,7 +149,7 @@ impl DoubleBarrierKeys {
                         return Err(self.full_error());
                     }
                 }
-                result => break result?,
+                result => break result?.guard,
             }
         };
 

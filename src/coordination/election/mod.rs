@@ -41,8 +41,8 @@ use super::acquire::Acquire;
 use super::guard::LockGuard;
 use super::session_source::{SessionKind, SessionOptions, SessionSource};
 use super::wait_queue::{
-    ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Sharing, WaitQueue,
-    wait_with_lease,
+    ContenderQuery, Contenders, EnterOptions, Entered, FirstEntry, LeasedKey, ReadMode, Sharing,
+    WaitQueue, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, pause};
@@ -309,39 +309,55 @@ impl Election {
         options: SessionOptions,
         context: CallContext,
     ) -> Result<Leadership> {
-        let queue = WaitQueue::new(&self.store, &self.name)?;
+        let first = &self.first_entry(value)?;
         let sessions = SessionSource::new(&self.store, SessionKind::Private, options)?;
         let context = &context.for_retries();
-        let attempt = |session_ref: SessionRef| {
-            let queue = &queue;
-            let value = value.clone();
-            async move { self.win(queue, &session_ref, value, context).await?.for_caller().await }
+        let attempt = |session_ref: SessionRef, entered| async move {
+            self.win(first, &session_ref, entered, context).await?.for_caller().await
         };
-        let guard = sessions.wait(context, attempt).await?;
-        Ok(Leadership::new(guard, queue, self.priority))
+        let guard = sessions.wait_in_queue(context, Some(first), attempt).await?;
+        Ok(Leadership::new(guard, first.queue.clone(), self.priority))
+    }
+
+    /// Describes the entry with which a candidate begins.
+    fn first_entry(&self, value: Bytes) -> Result<FirstEntry> {
+        let marker = if self.is_delayed() { DELAYED_MARKER } else { PRIORITY_MARKER };
+        let suffix = priority_suffix(marker, self.priority);
+        let options =
+            EnterOptions { value, suffix, counts_entries: true, ..EnterOptions::default() };
+        Ok(FirstEntry { queue: WaitQueue::new(&self.store, &self.name)?, options })
+    }
+
+    fn is_delayed(&self) -> bool {
+        self.priority > 0 && self.preempt_delay != Some(Duration::ZERO)
     }
 
     /// Enters `queue`, and waits until this candidate leads. The caller must wrap this in
     /// [`SessionRef::run`].
     async fn win(
         &self,
-        queue: &WaitQueue,
+        FirstEntry { queue, options }: &FirstEntry,
         session_ref: &SessionRef,
-        value: Bytes,
+        entered: Option<Entered>,
         context: &CallContext,
     ) -> Result<LockGuard> {
         let priority = self.priority;
         let default_delay = session_ref.ttl().saturating_mul(PREEMPT_DELAY_TTLS);
         let preempt_delay = self.preempt_delay.unwrap_or(default_delay);
         let store = &queue.store;
-        let is_delayed = priority > 0 && !preempt_delay.is_zero();
-        let mut preempts_at = is_delayed.then(|| store.now().after(preempt_delay));
-        let suffix =
-            priority_suffix(if is_delayed { DELAYED_MARKER } else { PRIORITY_MARKER }, priority);
-        let mut options = EnterOptions { value, suffix, ..EnterOptions::default() };
-        queue.check_not_own(&options)?;
-        wait_while_lagging(context, &queue.directory, Some(1)).await?;
-        let mut guard = queue.enter(session_ref, &options, context).await?;
+        let mut preempts_at = self.is_delayed().then(|| store.now().after(preempt_delay));
+        let mut guard = match entered {
+            Some(entered) => entered.guard,
+            None => {
+                queue.check_not_own(options)?;
+                wait_while_lagging(context, &queue.directory, Some(1)).await?;
+                queue.enter(session_ref, options, context).await?.guard
+            }
+        };
+        if guard.entry().is_held() {
+            return Ok(guard);
+        }
+        let mut options = EnterOptions { counts_entries: false, ..options.clone() };
         loop {
             let entry = guard.entry();
             let turn = entry.wait_turn(EntryRole::Candidate(priority));
@@ -377,9 +393,9 @@ impl Election {
                     // deletes the new entry in the background. Drop `guard` to delete the old
                     // entry, and enter the queue again.
                     drop(guard);
-                    queue.enter(session_ref, &options, context).await?
+                    queue.enter(session_ref, &options, context).await?.guard
                 }
-                moved => moved?,
+                moved => moved?.guard,
             };
         }
     }

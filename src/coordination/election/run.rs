@@ -13,7 +13,7 @@ use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::{IntoBytes, SessionRef, StopSource};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{HolderOptions, RoleLoop, Tenure, TenureError, keep_role};
-use crate::coordination::wait_queue::WaitQueue;
+use crate::coordination::wait_queue::{Entered, FirstEntry};
 use crate::error::{Error, Result};
 
 impl Election {
@@ -68,6 +68,11 @@ impl Election {
     {
         let election = self.clone();
         let value = value.into_bytes();
+        let first_entry = {
+            let election = self.clone();
+            let value = value.clone();
+            move || election.first_entry(value.clone())
+        };
         let role = keep_role(
             &self.store,
             "election",
@@ -75,17 +80,18 @@ impl Election {
             HolderOptions(PhantomData),
             move |tenure| election.clone().lead_once(value.clone(), tenure, work.clone()),
         );
-        role.retry_by_default()
+        role.retry_by_default().entering(first_entry)
     }
 
     async fn lead_once<E>(
         self,
         value: Bytes,
-        tenure: Tenure,
+        mut tenure: Tenure,
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
-        let queue = WaitQueue::new(&self.store, &self.name)?;
-        let guard = self.win_tenure(&queue, &tenure.session_ref, value).await?;
+        let first = self.first_entry(value)?;
+        let guard = self.win_tenure(&first, &tenure.session_ref, tenure.entered.take()).await?;
+        let queue = first.queue;
         guard.entry().set_stop(StopSource::Loop(tenure.stop.clone()));
         let leadership = Leadership::new(guard, queue.clone(), self.priority);
         // This check asks the work to stop. It runs in the background, because the work may block
@@ -99,11 +105,11 @@ impl Election {
     /// Waits until this candidate leads. The box keeps the code out of the host's crate.
     fn win_tenure<'a>(
         &'a self,
-        queue: &'a WaitQueue,
+        first: &'a FirstEntry,
         session_ref: &'a SessionRef,
-        value: Bytes,
+        entered: Option<Entered>,
     ) -> BoxFuture<'a, Result<LockGuard>> {
         let context = CallContext::new(self.store.clone()).for_retries();
-        async move { self.win(queue, session_ref, value, &context).await }.boxed()
+        async move { self.win(first, session_ref, entered, &context).await }.boxed()
     }
 }

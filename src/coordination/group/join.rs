@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Group, register};
+use super::{Group, registrations};
 use crate::api::call::CallContext;
 use crate::api::retry::Retry;
 use crate::api::{Compare, IntoBytes, Op, map_missing_lease, run_unless};
@@ -12,7 +12,7 @@ use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::Tenure;
-use crate::coordination::wait_queue::EnterOptions;
+use crate::coordination::wait_queue::{EnterOptions, Entered, FirstEntry};
 use crate::error::{ErrorKind, Result};
 
 /// The value of a member of a group, which can change while the member stays in the list.
@@ -78,13 +78,24 @@ impl JoinLoop {
         Arc::new(Self { group, name, value, registration: Mutex::default() })
     }
 
+    /// Describes the registration, with the latest value.
+    pub(super) fn first_entry(&self) -> Result<FirstEntry> {
+        let queue = registrations(&self.group.store, &self.group.name.directory()?, &self.name)?;
+        let options = EnterOptions { value: self.value.latest(), ..EnterOptions::default() };
+        Ok(FirstEntry { queue, options })
+    }
+
     /// Runs the member with one session. Returns `Ok` only after it was asked to stop.
-    pub(super) async fn serve(self: Arc<Self>, tenure: Tenure) -> Result<()> {
-        let value = self.value.latest();
-        let options = EnterOptions { value: value.clone(), ..EnterOptions::default() };
-        let directory = self.group.name.directory()?;
-        let call = register(&self.group.store, &tenure, &directory, &self.name, options)?;
-        let guard = Arc::new(call.await?);
+    pub(super) async fn serve(self: Arc<Self>, mut tenure: Tenure) -> Result<()> {
+        let Entered { guard, value, .. } = match tenure.entered.take() {
+            Some(entered) => entered,
+            None => {
+                let FirstEntry { queue, options } = self.first_entry()?;
+                let context = CallContext::new(queue.store.clone()).for_retries();
+                Box::pin(queue.enter(&tenure.session_ref, &options, &context)).await?
+            }
+        };
+        let guard = Arc::new(guard);
         self.replace_registration(Some(Arc::clone(&guard)));
         tenure.begin(Some(&*guard));
 

@@ -106,10 +106,14 @@ impl Group {
         value: V,
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<V>> {
         let join = JoinLoop::new(self.clone(), name.to_owned(), value.into());
+        let first_entry = {
+            let join = Arc::clone(&join);
+            move || join.first_entry()
+        };
         let role = keep_role(&self.store, "group", &self.name, (), move |tenure| {
             Arc::clone(&join).serve(tenure).map_err(TenureError::Role)
         });
-        role.bridge_losses()
+        role.bridge_losses().entering(first_entry)
     }
 
     /// Returns the members in the order of their names. The read is linearizable.
@@ -154,15 +158,19 @@ pub(super) fn register(
     name: &str,
     options: EnterOptions,
 ) -> Result<Call<LockGuard>> {
+    let queue = registrations(store, directory, name)?;
+    let session_ref = tenure.session_ref.clone();
+    Ok(Call::new(store, async move |context| {
+        Ok(queue.enter(&session_ref, &options, &context.for_retries()).await?.guard)
+    }))
+}
+
+/// Returns the queue of the registrations with this name. Fails if the name is empty.
+fn registrations(store: &Store, directory: &[u8], name: &str) -> Result<WaitQueue> {
     if name.is_empty() {
         return Err(Error::invalid("the name of the process is empty: give each one its own name"));
     }
-    let directory = subdirectory(directory, name);
-    let queue = WaitQueue { store: store.clone(), directory };
-    let session_ref = tenure.session_ref.clone();
-    Ok(Call::new(store, async move |context| {
-        queue.enter(&session_ref, &options, &context.for_retries()).await
-    }))
+    Ok(WaitQueue { store: store.clone(), directory: subdirectory(directory, name) })
 }
 
 /// Returns the common prefix of the registrations of `name`.

@@ -15,7 +15,7 @@ use super::acquire::Acquire;
 use super::guard::LockGuard;
 use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, keep_role};
 use super::wait_queue::{
-    ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
+    ContenderQuery, Contenders, Entered, LeasedKey, LockRule, Sharing, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext, SET_LONGER_TIMEOUT};
 use crate::api::{ReservedKind, SessionRef, Store};
@@ -119,15 +119,16 @@ impl Lock {
         let role = keep_role(&self.store, "lock", &self.name, options, move |tenure| {
             lock.clone().hold_once(tenure, work.clone())
         });
-        role.allow_last_run()
+        let lock = self.clone();
+        role.allow_last_run().entering(move || Ok(lock.rule()?.entry))
     }
 
     async fn hold_once<T, E>(
         self,
-        tenure: Tenure,
+        mut tenure: Tenure,
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, TenureError<E>> {
-        let guard = self.acquire_tenure(&tenure.session_ref).await?;
+        let guard = self.acquire_tenure(&tenure.session_ref, tenure.entered.take()).await?;
         tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
     }
 
@@ -135,9 +136,10 @@ impl Lock {
     fn acquire_tenure<'a>(
         &'a self,
         session_ref: &'a SessionRef,
+        entered: Option<Entered>,
     ) -> BoxFuture<'a, Result<LockGuard>> {
         let context = CallContext::new(self.store.clone()).for_retries();
-        async move { self.rule()?.acquire(session_ref, &context).await }.boxed()
+        async move { Ok(self.rule()?.acquire(session_ref, entered, &context).await?.guard) }.boxed()
     }
 
     /// Acquires the lock after all earlier callers have released it.

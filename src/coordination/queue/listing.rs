@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join, try_join, try_join_all, try_join3};
 
 use super::{Queue, metadata};
 use crate::api::call::{Call, CallContext, LazyCall, faulty_response, impl_call};
@@ -299,16 +299,51 @@ impl QueueReader {
 
     /// Returns the record of a job in any state, and the revision of the read.
     pub(super) async fn find_record(&self, id: &str) -> Result<(Option<KeyValue>, Revision)> {
+        self.read_record(id, false).await
+    }
+
+    async fn read_record(
+        &self,
+        id: &str,
+        serializable: bool,
+    ) -> Result<(Option<KeyValue>, Revision)> {
         let job = JobKey { queue: &self.queue, id: id.as_bytes() };
         let ops = JobState::ALL.map(|state| Op::get(job.of(JobPart::State(state))));
-        let read = self.context.run(self.context.store.txn().then(ops)).await?;
+        let txn = self.context.store.txn().then(ops);
+        let read = self.context.run(if serializable { txn.serializable() } else { txn }).await?;
         let found = (0..JobState::ALL.len()).find_map(|index| read.get(index).ok()?.kv.clone());
         Ok((found, read.header.revision))
     }
 
     async fn info(&self, id: &str) -> Result<Option<JobInfo>> {
-        let (record, revision) = self.find_record(id).await?;
-        Ok(self.describe(Vec::from_iter(record), revision).await?.pop())
+        let find = |serializable| async move {
+            let (record, revision) = self.read_record(id, serializable).await?;
+            Ok((Vec::from_iter(record), revision))
+        };
+        Ok(self.find_and_describe(find).await?.pop())
+    }
+
+    /// Describes the records that `find` returns from a linearizable read.
+    ///
+    /// That read takes a client two round trips. Meanwhile it describes the records that its member
+    /// has now, which are usually the same. The details of a job change only with its record.
+    async fn find_and_describe<F: Future<Output = Result<(Vec<KeyValue>, Revision)>>>(
+        &self,
+        find: impl Fn(bool) -> F,
+    ) -> Result<Vec<JobInfo>> {
+        let guess = async {
+            if !self.context.store.has_remote_reads() {
+                return None;
+            }
+            let (records, revision) = find(true).await.ok()?;
+            Some((self.describe(records.clone(), revision).await.ok()?, records))
+        };
+        let (found, guess) = join(find(false), guess).await;
+        let (records, revision) = found?;
+        match guess {
+            Some((jobs, guessed)) if guessed == records => Ok(jobs),
+            _ => self.describe(records, revision).await,
+        }
     }
 
     /// Returns the value of a job, without its metadata.
@@ -350,8 +385,12 @@ impl QueueReader {
         let first = after.map_or_default(|id| format!("{id}\0"));
         let start = [all.start(), first.as_bytes()].concat();
         let rest = &start[..]..all.end().expect("the range of a state has an end");
-        let page = self.context.run(self.context.store.range(rest).limit(limit)).await?;
-        self.describe(page.kvs, page.header.revision).await
+        let find = |serializable| {
+            let read = self.context.store.range(rest.clone()).limit(limit);
+            let page = self.context.run(if serializable { read.serializable() } else { read });
+            async { page.await.map(|page| (page.kvs, page.header.revision)) }
+        };
+        self.find_and_describe(find).await
     }
 
     /// Converts job records, which were read at `revision`, into `JobInfo` values.
@@ -360,45 +399,75 @@ impl QueueReader {
         records: Vec<KeyValue>,
         revision: Revision,
     ) -> Result<Vec<JobInfo>> {
-        let now = self.context.submit(read::Clock).await?;
-        let mut jobs = Vec::with_capacity(records.len());
-        for batch in records.chunks(self.context.store.max_concurrent_reads()) {
-            let described = batch.iter().map(|kv| self.describe_one(kv, revision, now));
-            jobs.extend(try_join_all(described).await?);
-        }
-        let names = client_names(&self.context, &records).await?;
-        for job in &mut jobs {
-            job.client = job.lease.and_then(|lease| names.get(&lease).cloned());
-        }
-        Ok(jobs)
+        let details = async {
+            let mut details = Vec::with_capacity(records.len());
+            for batch in records.chunks(self.context.store.max_concurrent_reads()) {
+                details
+                    .extend(try_join_all(batch.iter().map(|kv| self.details(kv, revision))).await?);
+            }
+            Ok(details)
+        };
+        let names = client_names(&self.context, &records);
+        let (now, details, names) =
+            try_join3(self.context.submit(read::Clock), details, names).await?;
+        let jobs = records.iter().zip(details).map(|(kv, details)| {
+            let client = kv.lease().and_then(|lease| names.get(&lease).cloned());
+            details.into_info(kv, now, client)
+        });
+        Ok(jobs.collect())
     }
 
-    async fn describe_one(&self, kv: &KeyValue, revision: Revision, now: u64) -> Result<JobInfo> {
+    /// Reads what the record `kv` does not contain.
+    async fn details(&self, kv: &KeyValue, revision: Revision) -> Result<JobDetails> {
         let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else {
             return Err(faulty_response("a malformed page of jobs"));
         };
         let record = JobRecord::of(kv);
-        let mut last_error = None;
-        if record.attempts > 0 && state != JobState::Done {
-            last_error = match self.get_at(record.error_key(job), revision).await {
-                Ok(found) => found.map(|kv| String::from_utf8_lossy(kv.value()).into_owned()),
+        let last_error = async {
+            if record.attempts == 0 || state == JobState::Done {
+                return Ok(None);
+            }
+            match self.get_at(record.error_key(job), revision).await {
+                Ok(found) => Ok(found.map(|kv| String::from_utf8_lossy(kv.value()).into_owned())),
                 Err(error) if error.is_corrupt() || error.kind() == ErrorKind::Io => {
-                    Some(UNREADABLE_REASON.to_owned())
+                    Ok(Some(UNREADABLE_REASON.to_owned()))
                 }
-                Err(error) => return Err(error),
-            };
-        }
+                Err(error) => Err(error),
+            }
+        };
+        let start = async {
+            if state != JobState::Delayed {
+                return Ok(None);
+            }
+            Ok(self.get_at(job.of(JobPart::Start), revision).await?.as_ref().map(StartRecord::of))
+        };
+        let (last_error, start) = try_join(last_error, start).await?;
+        let id = String::from_utf8_lossy(job.id).into_owned();
+        Ok(JobDetails { id, state, record, last_error, start })
+    }
+}
+
+/// All that the keys of a job say about it.
+struct JobDetails {
+    id: String,
+    state: JobState,
+    record: JobRecord,
+    last_error: Option<String>,
+    start: Option<StartRecord>,
+}
+
+impl JobDetails {
+    /// `kv` is the job's record, and `now` the time of the lease clock.
+    fn into_info(self, kv: &KeyValue, now: u64, client: Option<String>) -> JobInfo {
+        let Self { id, state, record, last_error, start } = self;
         let mut remaining = record.deadline(state).map(|at| at.saturating_sub(now));
-        if state == JobState::Delayed
-            && let Some(start) = self.get_at(job.of(JobPart::Start), revision).await?
-        {
+        if let Some(StartRecord { time, backoff_until }) = start {
             // After an outage, the start time comes before the end of the delay.
-            let StartRecord { time, backoff_until } = StartRecord::of(&start);
             let until_start = time.saturating_sub(whole_millis(since_epoch()));
             remaining = remaining.min(Some(until_start.max(backoff_until.saturating_sub(now))));
         }
-        Ok(JobInfo {
-            id: String::from_utf8_lossy(job.id).into_owned(),
+        JobInfo {
+            id,
             state,
             priority: record.order.priority,
             ordering_key: record.ordering_key().map(|key| Bytes::copy_from_slice(key)),
@@ -406,9 +475,9 @@ impl QueueReader {
             failures: record.attempts.into(),
             last_error,
             lease: kv.lease(),
-            client: None,
+            client,
             age: Duration::from_millis(now.saturating_sub(record.since)),
             remaining: remaining.map(Duration::from_millis),
-        })
+        }
     }
 }

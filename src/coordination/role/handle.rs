@@ -13,8 +13,10 @@ use crate::api::retry::{LoopErrors, LoopMonitor};
 use crate::api::{EndCause, SessionRef, StopCause, StopSignal, Store};
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
+use crate::base::sync::OnceLock;
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSlot;
+use crate::coordination::wait_queue::FirstEntry;
 use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Error;
 
@@ -152,6 +154,9 @@ pub(in crate::coordination) struct RoleControl {
     pub(in crate::coordination) polls: Arc<PollMonitor>,
     /// Raised when the whole loop must stop.
     pub(in crate::coordination) loop_stop: StopSignal,
+    /// Describes the entry with which each tenure begins, if its role has one.
+    pub(super) first_entry:
+        OnceLock<Box<dyn Fn() -> crate::error::Result<FirstEntry> + Send + Sync>>,
     state: Mutex<RoleState>,
 }
 
@@ -226,6 +231,7 @@ impl RoleControl {
             monitor: LoopMonitor::new(store, label),
             polls,
             loop_stop: StopSignal::default(),
+            first_entry: OnceLock::new(),
             state: Mutex::default(),
         }
     }

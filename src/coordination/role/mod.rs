@@ -48,6 +48,7 @@ pub(super) use self::work::{Contained, WorkFailure, panic_failure};
 use crate::api::Store;
 use crate::api::call::{Notice, PollMonitor, polled_after_completion};
 use crate::coordination::name::ObjectName;
+use crate::coordination::wait_queue::FirstEntry;
 use crate::error::Error;
 
 /// The TTL of the sessions of loops and locks, unless the caller chooses otherwise.
@@ -316,6 +317,15 @@ where
 {
     pub(super) fn when_overdue(self, action: OverdueAction) -> Self {
         self.control.change_options(|options| options.overdue = action);
+        self
+    }
+
+    /// Lets each tenure create its entry in the commit that grants its session.
+    pub(super) fn entering(
+        self,
+        entry: impl Fn() -> crate::error::Result<FirstEntry> + Send + Sync + 'static,
+    ) -> Self {
+        self.control.first_entry.get_or_init(|| Box::new(entry));
         self
     }
 

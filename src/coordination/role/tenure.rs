@@ -16,9 +16,13 @@ use super::watchdog::{ProgressPromise, Watchdog, suspend_after_loss};
 use super::{Contained, OnFailure, OuterStop, OverdueAction, RoleLog, RoleOptions, WorkFailure};
 use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, contact_lost, has_lost_contact, is_fatal, pause};
-use crate::api::{Session, SessionRef, StopCause, StopSignal, StopSource, Store, run_unless};
+use crate::api::{
+    LeaseChoice, Session, SessionRef, SessionTerms, StopCause, StopSignal, StopSource, Store,
+    run_unless,
+};
 use crate::base::time::{Instant, timeouts};
 use crate::coordination::guard::LockGuard;
+use crate::coordination::wait_queue::Entered;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The lowest allowed timeout for stalls and for progress. With a shorter timeout, ordinary
@@ -31,6 +35,8 @@ const RELEASE_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// One pass of the loop: a session with which a role is acquired and held.
 pub(in crate::coordination) struct Tenure {
     pub(in crate::coordination) session_ref: SessionRef,
+    /// The entry that was created together with the session, if any.
+    pub(in crate::coordination) entered: Option<Entered>,
     /// Raised when the work must finish.
     pub(in crate::coordination) stop: StopSignal,
     pub(in crate::coordination) grace: Duration,
@@ -237,9 +243,12 @@ where
 
     while let Some(stop) = control.start_tenure() {
         let started_at = store.now();
-        let open = store.session(options.ttl).timeout(context.request_timeout());
-        let open = if options.ends_on_crash { open.end_on_crash() } else { open };
+        let open = open_session(control, &context);
         let Ok(opened) = run_unless(stop.raised(), open).await else { break };
+        let (opened, entered) = match opened {
+            Ok((session, entered)) => (Ok(session), entered),
+            Err(error) => (Err(error), None),
+        };
 
         let end = match &opened {
             Err(error) => TenureEnd::Failed(error.clone().into()),
@@ -247,6 +256,7 @@ where
                 retry.clear_obstacle();
                 let tenure = Tenure {
                     session_ref: session.session_ref().clone(),
+                    entered,
                     stop,
                     grace: options.grace,
                     log: log.clone(),
@@ -306,6 +316,26 @@ where
         pause_unless_stopped(control, span).await?;
     }
     Ok(T::default())
+}
+
+/// Opens the session of a tenure, if possible together with its entry.
+fn open_session<'a>(
+    control: &'a RoleControl,
+    context: &'a CallContext,
+) -> BoxFuture<'a, Result<(Session, Option<Entered>)>> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        let RoleOptions { ttl, ends_on_crash, .. } = control.options();
+        let terms =
+            SessionTerms { ttl, is_tied: ends_on_crash, timeout: context.request_timeout() };
+        // The tenure itself reports an invalid name.
+        let Some(Ok(first)) = control.first_entry.get().map(|describe| describe()) else {
+            return Ok((terms.open(&control.store, None).await?, None));
+        };
+        let choice = LeaseChoice::default();
+        let open = terms.open(&control.store, Some(&choice));
+        first.enter_with(context, &choice, open, Session::session_ref).await
+    })
 }
 
 /// Returns when a loop that bridges losses tries again, after a tenure without a session.

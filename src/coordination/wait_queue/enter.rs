@@ -1,10 +1,15 @@
 //! Entering a wait queue.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{ReadMode, WaitQueue, WaitQueueEntry};
 use crate::api::call::CallContext;
-use crate::api::{EndCause, EntryWrite, SessionRef, check_not_own_lock, map_missing_lease};
+use crate::api::{
+    CreatedEntry, EndCause, EntryWrite, GrantReads, SessionRef, TxnCommandResponse, WaiterKey,
+    check_not_own_lock, map_missing_lease,
+};
 use crate::base::ids::LeaseId;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
@@ -27,11 +32,21 @@ pub(in crate::coordination) struct EnterOptions {
     /// An older entry to replace with the new entry. If the older entry's key is gone, no entry is
     /// created.
     pub(in crate::coordination) replaces: Option<WaitQueueEntry>,
-    /// Whether the write also finds out if the entry is alone, and so a holder.
+    /// Whether the write also finds out if the entry is a holder.
     pub(in crate::coordination) counts_entries: bool,
-    /// Whether a failed write must not be repeated. The second entry could have to wait for an
-    /// entry that the first write has created.
-    pub(in crate::coordination) is_single_attempt: bool,
+    /// The reads that the caller needs at the grant.
+    pub(in crate::coordination) reads: Option<Arc<GrantReads>>,
+    /// Whether the caller would leave again instead of waiting. A failed write is then not
+    /// repeated, because the second entry could have to wait for the first one.
+    pub(in crate::coordination) is_try: bool,
+}
+
+/// A new entry.
+pub(in crate::coordination) struct Entered {
+    pub(in crate::coordination) guard: LockGuard,
+    pub(in crate::coordination) value: Bytes,
+    /// The results of [`EnterOptions::reads`], if they have run at the grant already.
+    pub(in crate::coordination) reads: Option<TxnCommandResponse>,
 }
 
 impl EnterOptions {
@@ -41,7 +56,19 @@ impl EnterOptions {
     /// entry waits until the node has deleted the first. With `require_absent` or `replaces`,
     /// however, the first write can make the condition of the second one fail.
     fn can_repeat(&self) -> bool {
-        self.require_absent.is_none() && self.replaces.is_none() && !self.is_single_attempt
+        self.require_absent.is_none() && self.replaces.is_none() && !self.is_try
+    }
+
+    pub(super) fn write<'a>(&'a self, key: &'a Bytes) -> EntryWrite<'a> {
+        EntryWrite {
+            key,
+            value: &self.value,
+            require_absent: self.require_absent.as_ref(),
+            replaces: self.replaces.as_ref().map(|entry| (&entry.key, entry.token())),
+            counts_entries: self.counts_entries,
+            reads: self.reads.as_ref().map_or(&[], |reads| reads.ops()),
+            is_try: self.is_try,
+        }
     }
 }
 
@@ -57,18 +84,18 @@ impl WaitQueue {
         session_ref: &SessionRef,
         options: &EnterOptions,
         context: &CallContext,
-    ) -> Result<LockGuard> {
+    ) -> Result<Entered> {
         let mut names_taken = 0;
         let mut counts_entries = options.counts_entries;
         while names_taken < MAX_NAME_ATTEMPTS {
             match self.create_entry(session_ref, options, counts_entries, context).await {
-                Ok(Some(guard)) => return Ok(guard),
+                Ok(Some(entered)) => return Ok(entered),
                 Ok(None) if options.require_absent.is_some() => {
                     return Err(Error::new(ErrorKind::Conflict, "the wait queue is closed"));
                 }
                 Ok(None) => names_taken += 1,
                 Err(error) if error.kind() == ErrorKind::Timeout && options.can_repeat() => {}
-                // Perhaps only the count was lost, so repeat the write without counting.
+                // Perhaps only the results of its reads were lost, so repeat the write without them.
                 Err(error)
                     if counts_entries && may_have_lost_reads(&error) && options.can_repeat() =>
                 {
@@ -95,26 +122,34 @@ impl WaitQueue {
         options: &EnterOptions,
         counts_entries: bool,
         context: &CallContext,
-    ) -> Result<Option<LockGuard>> {
+    ) -> Result<Option<Entered>> {
         self.store.check_open()?;
         self.store.check_pending_deletions()?;
         let key = self.new_key(session_ref.lease(), options);
-        let write = EntryWrite {
-            key: &key,
-            value: &options.value,
-            require_absent: options.require_absent.as_ref(),
-            replaces: options.replaces.as_ref().map(|entry| (&entry.key, entry.token())),
-            counts_entries,
-        };
-        let Some(created) = write.run(&self.store, session_ref, context).await? else {
+        let waiter = session_ref.waiter_key(&self.store, key.clone(), self.store.info().revision);
+        let write = EntryWrite { counts_entries, ..options.write(&key) };
+        let Some(created) = write.run(&self.store, session_ref.lease(), context).await? else {
             return Ok(None);
         };
         if let Some(replaced) = &options.replaces {
             // The write has deleted the old key already.
             drop(replaced.begin_leaving(EndCause::Abandoned));
         }
-        let entry = WaitQueueEntry::created(&self.store, session_ref.clone(), key, created)?;
-        Ok(Some(LockGuard::new(entry)))
+        self.entered(session_ref, key, options, created, waiter).map(Some)
+    }
+
+    /// Creates the guard for a key that the caller has just created. A failure deletes the key.
+    pub(super) fn entered(
+        &self,
+        session_ref: &SessionRef,
+        key: Bytes,
+        options: &EnterOptions,
+        CreatedEntry { token, is_holder, reads }: CreatedEntry,
+        waiter: WaiterKey,
+    ) -> Result<Entered> {
+        let waiter = (!is_holder).then_some(waiter);
+        let entry = WaitQueueEntry::created(&self.store, session_ref.clone(), key, token, waiter)?;
+        Ok(Entered { guard: LockGuard::new(entry), value: options.value.clone(), reads })
     }
 
     /// Fails if the handle belongs to a guard, and a new entry would wait for that guard.

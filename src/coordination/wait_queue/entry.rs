@@ -8,9 +8,9 @@ use bytes::Bytes;
 use super::view::{EntryQuery, ReadMode, WaitQueueReader, WaitQueueView};
 use crate::api::call::CallContext;
 use crate::api::{
-    CreatedEntry, EndCause, Fence, KeyAge, KeyDeletion, Op, ReleaseTxn, SessionRef, Store,
-    TxnResponse,
+    EndCause, Fence, KeyAge, KeyDeletion, Op, ReleaseTxn, SessionRef, Store, TxnResponse, WaiterKey,
 };
+use crate::base::ids::Revision;
 use crate::error::{ErrorKind, Result, WriteOutcome};
 
 /// A key in a wait queue, and the writes with which it leaves.
@@ -28,13 +28,17 @@ impl WaitQueueEntry {
         store: &Store,
         session_ref: SessionRef,
         key: Bytes,
-        CreatedEntry { token, is_alone, waiter_key }: CreatedEntry,
+        token: Revision,
+        waiter: Option<WaiterKey>,
     ) -> Result<Self> {
         let lease = session_ref.lease();
         let fence = Fence::new(store, session_ref, key.clone(), token).inspect_err(|_| {
             KeyDeletion::new(store, key, lease, KeyAge::CreatedAt(token)).run_in_background();
         })?;
-        Ok(Self::from_fence(if is_alone { fence } else { fence.waiting(waiter_key) }))
+        Ok(Self::from_fence(match waiter {
+            Some(waiter) => fence.waiting(waiter),
+            None => fence,
+        }))
     }
 
     pub(in crate::coordination) fn from_fence(fence: Fence) -> Self {

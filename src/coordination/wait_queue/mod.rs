@@ -42,6 +42,7 @@
 mod contenders;
 mod enter;
 mod entry;
+mod first_entry;
 mod leased;
 pub(super) mod listing;
 mod rule;
@@ -55,8 +56,9 @@ use bytes::Bytes;
 
 pub(super) use self::contenders::ContenderQuery;
 pub use self::contenders::{Contender, Contenders};
-pub(super) use self::enter::{EnterOptions, may_have_lost_reads};
+pub(super) use self::enter::{EnterOptions, Entered, may_have_lost_reads};
 pub(super) use self::entry::WaitQueueEntry;
+pub(super) use self::first_entry::FirstEntry;
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{set_barrier_key, wait_with_lease};
 pub(super) use self::rule::LockRule;

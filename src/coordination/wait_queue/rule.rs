@@ -1,37 +1,35 @@
 //! Acquiring a lock: entering its queue, and waiting for the turn.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use super::{EnterOptions, WaitQueue};
+use super::{EnterOptions, Entered, FirstEntry, WaitQueue};
 use crate::api::call::CallContext;
 use crate::api::{
-    EntryRole, SessionRef, Store, Turn, check_not_lagging, read_turn, turn_query,
-    wait_for_own_releases, wait_while_lagging,
+    EntryRole, GrantReads, QueueBusy, SessionRef, Store, Turn, check_not_lagging,
+    member_checks_tries, read_turn, turn_query, wait_for_own_releases, wait_while_lagging,
 };
 use crate::base::ids::LeaseId;
-use crate::coordination::guard::LockGuard;
 use crate::error::{Error, Result};
 
 /// Where a caller enters a wait queue. The key of its entry decides which entries it waits for.
 pub(in crate::coordination) struct LockRule {
-    queue: WaitQueue,
-    options: EnterOptions,
+    pub(in crate::coordination) entry: FirstEntry,
     /// How many such callers can hold the lock together. `None` for any number.
     permits: Option<usize>,
 }
 
 impl LockRule {
     pub(in crate::coordination) fn new(store: &Store, directory: Bytes) -> Self {
-        Self {
-            queue: WaitQueue { store: store.clone(), directory },
-            options: EnterOptions { counts_entries: true, ..EnterOptions::default() },
-            permits: Some(1),
-        }
+        let queue = WaitQueue { store: store.clone(), directory };
+        let options = EnterOptions { counts_entries: true, ..EnterOptions::default() };
+        Self { entry: FirstEntry { queue, options }, permits: Some(1) }
     }
 
     /// Returns the rule of a semaphore with this number of permits.
     pub(in crate::coordination) fn with_permits(mut self, permits: usize) -> Self {
-        self.options.suffix = format!("-{permits}");
+        self.entry.options.suffix = format!("-{permits}");
         self.permits = Some(permits);
         self
     }
@@ -41,35 +39,59 @@ impl LockRule {
         Self { permits: None, ..self }
     }
 
-    /// Enters the queue, and waits for the turn. The caller must wrap this in [`SessionRef::run`].
+    /// Lets the write of the entry carry `reads`.
+    pub(in crate::coordination) fn with_reads(mut self, reads: Arc<GrantReads>) -> Self {
+        self.entry.options.reads = Some(reads);
+        self
+    }
+
+    /// Enters the queue unless the caller has `entered` it, and waits for the turn.
+    ///
+    /// The caller must wrap this in [`SessionRef::run`].
     pub(in crate::coordination) async fn acquire(
         &self,
         session_ref: &SessionRef,
+        entered: Option<Entered>,
         context: &CallContext,
-    ) -> Result<LockGuard> {
-        self.queue.check_not_own(&self.options)?;
-        wait_while_lagging(context, &self.queue.directory, self.permits).await?;
-        let guard = self.queue.enter(session_ref, &self.options, context).await?;
+    ) -> Result<Entered> {
+        let entered = match entered {
+            Some(entered) => entered,
+            None => {
+                self.entry.queue.check_not_own(&self.entry.options)?;
+                wait_while_lagging(context, &self.entry.queue.directory, self.permits).await?;
+                self.entry.queue.enter(session_ref, &self.entry.options, context).await?
+            }
+        };
+        let guard = &entered.guard;
         if guard.entry().is_held() {
-            return Ok(guard);
+            return Ok(entered);
         }
         let turn = guard.entry().wait_turn(EntryRole::Waiter);
         let turn = context.while_queued(guard.token(), turn).await;
         if let Err(error) = turn.and_then(|turn| self.is_granted(turn)) {
             // Leave before returning, so that the next caller does not find this entry. If that
             // fails, the node deletes the entry in the background.
-            let _ = Box::pin(guard.leave(context)).await;
+            let _ = Box::pin(entered.guard.leave(context)).await;
             return Err(error);
         }
-        Ok(guard)
+        Ok(entered)
     }
 
     /// Returns whether a new entry might hold the lock immediately. `false` is linearizable.
-    pub(in crate::coordination) async fn looks_free(&self, context: &CallContext) -> Result<bool> {
-        let store = &self.queue.store;
-        let key = self.queue.new_key(LeaseId::default(), &self.options);
+    ///
+    /// If the caller `has_session`, the member of a client can check that together with the write.
+    pub(in crate::coordination) async fn looks_free(
+        &self,
+        context: &CallContext,
+        has_session: impl FnOnce() -> bool,
+    ) -> Result<bool> {
+        let store = &self.entry.queue.store;
+        let key = self.entry.queue.new_key(LeaseId::default(), &self.entry.options);
         let query = turn_query(store, key, None, EntryRole::Waiter)?;
         wait_for_own_releases(store, &query).await;
+        if member_checks_tries(store) && has_session() {
+            return Ok(true);
+        }
         self.is_granted(read_turn(context, query).await?)
     }
 
@@ -78,19 +100,23 @@ impl LockRule {
         &self,
         session_ref: &SessionRef,
         context: &CallContext,
-    ) -> Result<Option<LockGuard>> {
-        check_not_lagging(context, &self.queue.directory, None).await?;
-        let options = EnterOptions { is_single_attempt: true, ..self.options.clone() };
-        let guard = self.queue.enter(session_ref, &options, context).await?;
-        if guard.entry().is_held() {
-            return Ok(Some(guard));
+    ) -> Result<Option<Entered>> {
+        check_not_lagging(context, &self.entry.queue.directory, None).await?;
+        let options = EnterOptions { is_try: true, ..self.entry.options.clone() };
+        let entered = match self.entry.queue.enter(session_ref, &options, context).await {
+            Err(error) if error.find_cause::<QueueBusy>().is_some() => return Ok(None),
+            entered => entered?,
+        };
+        let entry = entered.guard.entry();
+        if entry.is_held() {
+            return Ok(Some(entered));
         }
-        let is_granted = guard.entry().turn(context).await.and_then(|turn| self.is_granted(turn));
+        let is_granted = entry.turn(context).await.and_then(|turn| self.is_granted(turn));
         if matches!(is_granted, Ok(true)) {
-            return Ok(Some(guard));
+            return Ok(Some(entered));
         }
         // If this fails, the node deletes the entry in the background.
-        let _ = Box::pin(guard.leave(context)).await;
+        let _ = Box::pin(entered.guard.leave(context)).await;
         is_granted?;
         Ok(None)
     }
@@ -98,7 +124,7 @@ impl LockRule {
     /// Returns whether the turn has come. Fails if an earlier caller has other permits.
     fn is_granted(&self, turn: Turn) -> Result<bool> {
         let Turn::OtherPermits(count) = turn else { return Ok(turn == Turn::Granted) };
-        let permits = self.options.suffix.trim_start_matches('-');
+        let permits = self.entry.options.suffix.trim_start_matches('-');
         Err(Error::invalid(format!(
             "earlier callers specified {count} permits, not {permits}: use the same number or \
              another name"

@@ -73,6 +73,8 @@ pub struct LeaseOpening {
     pub scope: Bytes,
     /// Whether a new lease is tied to this process.
     pub is_tied: bool,
+    /// Whether the caller attaches a key to the new lease before it has received the lease.
+    pub may_have_key: bool,
     /// How much earlier than usual each renewal is due: see [`renewal_advance`].
     pub renewal_advance: Duration,
 }
@@ -139,16 +141,24 @@ pub struct ManagedLease {
 #[derive(Debug)]
 pub struct UnclaimedLease {
     lease: Option<Arc<ManagedLease>>,
-    is_adopted: bool,
+    source: LeaseSource,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseSource {
+    Adopted,
+    Granted,
+    /// The lease may have a key that blocks others. It is not renewed until it is claimed, so that
+    /// the key expires if the caller hangs.
+    GrantedWithKey,
 }
 
 impl UnclaimedLease {
-    pub fn granted(lease: Arc<ManagedLease>) -> Self {
-        Self { lease: Some(lease), is_adopted: false }
-    }
-
-    pub fn adopted(lease: Arc<ManagedLease>) -> Self {
-        Self { lease: Some(lease), is_adopted: true }
+    pub fn new(lease: Arc<ManagedLease>, source: LeaseSource) -> Self {
+        if source == LeaseSource::GrantedWithKey {
+            lease.begin_stall();
+        }
+        Self { lease: Some(lease), source }
     }
 
     #[cfg(test)]
@@ -158,7 +168,11 @@ impl UnclaimedLease {
 
     /// Returns the lease to the caller, which is now its holder and must release it.
     pub fn claim(mut self) -> Arc<ManagedLease> {
-        self.lease.take().expect("only this method and `drop` take the lease")
+        let lease = self.lease.take().expect("only this method and `drop` take the lease");
+        if self.source == LeaseSource::GrantedWithKey {
+            lease.end_stall();
+        }
+        lease
     }
 }
 
@@ -167,7 +181,7 @@ impl Drop for UnclaimedLease {
         if let Some(lease) = self.lease.take() {
             // Pass an arbitrary end time, because the lease has no holder that could read it.
             lease.release(Instant::default());
-            if !self.is_adopted {
+            if self.source != LeaseSource::Adopted {
                 lease.revoke_later();
             }
         }

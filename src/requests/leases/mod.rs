@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use self::managed::LeaseSource;
 use self::pending_deletions::{PendingDeletions, must_repeat_cleanup};
 use self::renewals::{DueLease, MAX_MANAGED_LEASES, ManagedLeases};
 use super::{AgentContext, AgentEvent, PendingWrites, RequestId, WriteOwner};
@@ -88,10 +89,13 @@ pub struct LeaseAgent {
     pub deletions: PendingDeletions,
     /// The deletions that pause after a failure, oldest first. They still count as proposed.
     failed_deletions: VecDeque<FailedDeletion>,
+    /// The number of pending grants whose lease may have a key, which a close must delete.
+    openings_with_key: usize,
     /// Whether a [`LeaseWrite::LastTick`] is pending.
     awaits_last_tick: bool,
-    /// Whether the close has left a lease to expire. No revocation deletes the keys of that lease.
-    has_expiring_lease: bool,
+    /// Whether the close has found a lease that it could not revoke immediately. The close must then
+    /// also wait for the deletions that are reported later.
+    has_unrevoked_lease: bool,
     /// The pending requests to end all sessions. Several callers can close a node at once.
     sessions_end: Vec<RequestId>,
 }
@@ -114,8 +118,9 @@ impl LeaseAgent {
             deletions: PendingDeletions::new(&holders),
             holders,
             failed_deletions: VecDeque::new(),
+            openings_with_key: 0,
             awaits_last_tick: false,
-            has_expiring_lease: false,
+            has_unrevoked_lease: false,
             sessions_end: Vec::new(),
         }
     }
@@ -186,12 +191,15 @@ impl LeaseAgent {
         }
 
         let command = opening.command.take();
+        let may_have_key = opening.may_have_key;
         let opening = Box::new(opening);
         let write = LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), opening };
         if let Err(error) = writes.push(cx, WriteOwner::Lease(write), command, deadline) {
             self.managed.free_slot();
             cx.respond(request_id, Response::Failed(error));
+            return;
         }
+        self.openings_with_key += usize::from(may_have_key);
     }
 
     /// Ends all sessions, because the backend closes. Revokes the leases that no work relies on.
@@ -204,7 +212,7 @@ impl LeaseAgent {
         self.holders.close();
         self.managed.iter().for_each(ManagedLease::begin_close);
         for lease in self.managed.end_where(cx.now(), |_| true) {
-            self.has_expiring_lease |= lease.give_up();
+            self.has_unrevoked_lease |= lease.give_up();
             cx.report_lost(lease);
         }
         self.sessions_end.push(request_id);
@@ -240,7 +248,9 @@ impl LeaseAgent {
 
     /// Returns whether the end of the sessions still has a lease to revoke or a key to delete.
     pub fn is_deleting(&self) -> bool {
-        !self.deletions.is_empty() || (self.has_expiring_lease && self.holders.is_deleting())
+        !self.deletions.is_empty()
+            || self.openings_with_key > 0
+            || (self.has_unrevoked_lease && self.holders.is_deleting())
     }
 
     // ---- regular work
@@ -353,10 +363,16 @@ impl LeaseAgent {
             LeaseWrite::LastTick => self.awaits_last_tick = false,
             LeaseWrite::Opening { caller, requested_at, opening } => {
                 self.managed.free_slot();
+                self.openings_with_key -= usize::from(opening.may_have_key);
                 let response = match response {
-                    // The backend is closing, so the caller gets no lease. The lease is left to
-                    // expire.
-                    Response::Applied(_) if self.holders.is_closed() => {
+                    // The backend is closing, so the caller gets no lease. A lease without a key is
+                    // left to expire.
+                    Response::Applied(response) if self.holders.is_closed() => {
+                        if opening.may_have_key {
+                            // Dropping the lease revokes it, and the close waits for that.
+                            drop(self.manage(response, *opening, requested_at));
+                            self.has_unrevoked_lease = true;
+                        }
                         Response::Failed(closing_error().with_unknown_outcome())
                     }
                     Response::Applied(response) => {
@@ -373,7 +389,7 @@ impl LeaseAgent {
     fn manage(
         &mut self,
         response: CommandResponse,
-        LeaseOpening { adopted, scope, is_tied, renewal_advance, .. }: LeaseOpening,
+        LeaseOpening { adopted, scope, is_tied, may_have_key, renewal_advance, .. }: LeaseOpening,
         requested_at: Instant,
     ) -> LeaseOpened {
         let (id, terms) = match (response, adopted) {
@@ -389,11 +405,12 @@ impl LeaseAgent {
             return LeaseOpened::Failed(CommandResponse::Rejected(Rejection::LeaseNotFound(id)));
         };
         let managed = self.managed.add(id, terms, requested_at, renewal_advance, &self.holders);
-        LeaseOpened::Managed(if adopted.is_some() {
-            UnclaimedLease::adopted(managed)
-        } else {
-            UnclaimedLease::granted(managed)
-        })
+        let source = match adopted {
+            Some(_) => LeaseSource::Adopted,
+            None if may_have_key => LeaseSource::GrantedWithKey,
+            None => LeaseSource::Granted,
+        };
+        LeaseOpened::Managed(UnclaimedLease::new(managed, source))
     }
 
     /// Completes each renewal of a batched write with its own result. Skips renewals that have

@@ -86,6 +86,11 @@ impl SharedSessions {
         SharedLease::Opening(opening)
     }
 
+    pub fn is_open(&self, now: Instant, key: &SessionKey) -> bool {
+        let lease = self.0.lock().slots.get(key).and_then(|slot| slot.lease.upgrade());
+        lease.is_some_and(|lease| !lease.has_ended(now))
+    }
+
     /// Ends the opening of a session. `lease` is `None` if the request has failed.
     pub fn insert(&self, key: SessionKey, lease: Option<&Arc<ManagedLease>>) {
         let mut table = self.0.lock();

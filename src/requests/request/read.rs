@@ -19,15 +19,16 @@ use crate::state_machine::{Turn, TurnQuery};
 pub const MAX_NAMED_LEASES: usize = 1_000;
 
 requests! {
-    /// A request that changes nothing, and has a deadline. A client accepts only a [`Barrier`] and
-    /// a [`Lookup`].
+    /// A request that changes nothing, and has a deadline. A client accepts only a [`Barrier`],
+    /// [`Joined`] and a [`Lookup`].
     enum ReadRequest derives (Debug) => Request::Read;
 
     /// Waits until the member's state is recent enough for a linearizable read.
     Barrier -> ();
     /// A [`Barrier`] with which the library itself checks for a quorum. It is never logged as slow.
     Probe -> ();
-    /// Waits until the node [has joined](crate::requests::LocalData::has_joined).
+    /// Waits until the node [has joined](crate::requests::LocalData::has_joined), or until a
+    /// member with a quorum has welcomed the new client.
     Joined -> ();
     /// Reads values from the disk. If `is_limited` is false, the node accepts the request even when
     /// it has too many pending requests.

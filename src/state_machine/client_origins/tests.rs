@@ -27,7 +27,7 @@ fn full_table(count: usize) -> ClientOrigins {
 fn open(origins: &mut ClientOrigins, name: &str, id: usize) {
     let id = Index::new(id as u64);
     assert_eq!(
-        origins.open(name.as_bytes(), id, MAX_ORIGINS, &mut 0),
+        origins.open(name.as_bytes(), None, id, MAX_ORIGINS, &mut 0),
         CommandResponse::OriginOpened(id)
     );
 }
@@ -86,4 +86,46 @@ fn a_snapshot_must_respect_the_limits() {
     }
     origins.by_id.insert(applied, origins.by_id[&Index::new(1)].clone());
     assert!(!origins.is_valid(applied), "one origin too many");
+}
+
+/// Three names open and use origins at random, and chosen ones are requested again at any time.
+#[test]
+fn a_chosen_origin_is_never_opened_after_its_eviction_or_its_refusal() {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut origins = ClientOrigins::default();
+    let mut requests: Vec<(&str, ChosenOrigin)> = Vec::new();
+    let mut opened = std::collections::BTreeSet::new();
+    let mut refused = std::collections::BTreeSet::new();
+    for number in 1..20_000 {
+        let index = Index::new(number);
+        if requests.is_empty() || rng.u8(..4) == 0 {
+            let since = Index::new(number - 1);
+            requests
+                .push((["a", "b", "c"][rng.usize(..3)], ChosenOrigin { client: number, since }));
+        }
+        let (name, chosen) = requests[rng.usize(requests.len().saturating_sub(12)..)];
+        let id = chosen.id();
+        let exists = origins.by_id.contains_key(&id);
+        if exists && rng.bool() {
+            origins.admit(&ClientStamp { origin: id, ..stamp(name, 0, 1) }, index);
+        } else if origins.open(name.as_bytes(), Some(chosen), index, 8, &mut 0)
+            == CommandResponse::OriginOpened(id)
+        {
+            assert!(exists || (opened.insert(id) && !refused.contains(&id)), "entry {index}");
+        } else {
+            assert!(!exists);
+            refused.insert(id);
+        }
+        assert!(origins.is_valid(index));
+    }
+    assert!(opened.len() > 1000 && opened.intersection(&refused).count() > 100);
+}
+
+#[test]
+fn a_chosen_origin_belongs_to_its_name() {
+    let mut origins = ClientOrigins::default();
+    let chosen = ChosenOrigin { client: 7, since: Index::new(1) };
+    let mut open = |name| origins.open(name, Some(chosen), Index::new(2), MAX_ORIGINS, &mut 0);
+    assert_eq!(open(b"a"), CommandResponse::OriginOpened(chosen.id()));
+    assert_eq!(open(b"b"), CommandResponse::Rejected(Rejection::OriginUnknown));
 }

@@ -52,6 +52,7 @@ impl_encode!(enum Command {
     22: ProcessConnected { process, link },
     23: Padding { bytes },
     24: WallTime { time },
+    25: OpenChosenOrigin { name, origin },
 });
 
 const PUT_TAG: u8 = 1;

@@ -22,6 +22,9 @@ pub struct EncodedCommand {
     pub is_relayed: bool,
     /// Whether the command is an attempt of a call of `transact`.
     pub is_attempt: bool,
+    /// Whether the command enters a wait queue, and its caller would leave again instead of
+    /// waiting. The member of a client then does not propose it if the queue is busy.
+    pub is_try: bool,
 }
 
 impl EncodedCommand {
@@ -37,6 +40,7 @@ impl EncodedCommand {
             workload: Workload::of(command),
             is_relayed: restriction.client.is_some(),
             is_attempt: restriction.attempt.is_some(),
+            is_try: false,
         }
     }
 
@@ -44,7 +48,7 @@ impl EncodedCommand {
     pub fn repeated(payload: &[u8], properties: CommandProperties) -> Self {
         let payload = BytesMut::from(payload);
         let workload = Workload::default();
-        Self { payload, properties, workload, is_relayed: false, is_attempt: false }
+        Self { payload, properties, workload, is_relayed: false, is_attempt: false, is_try: false }
     }
 
     /// Moves the command out, and leaves its properties with an empty payload.

@@ -137,6 +137,9 @@ impl Command {
             Self::Announce(_) | Self::RaiseFormat { .. } | Self::OpenOrigin { .. } => {
                 basic(AllowedSender::Member)
             }
+            Self::OpenChosenOrigin { .. } => {
+                CommandProperties { format: Format::SECOND, ..basic(AllowedSender::Member) }
+            }
             Self::WallTime { .. } => {
                 CommandProperties { format: Format::SECOND, ..basic(AllowedSender::Leader) }
             }

@@ -2,6 +2,7 @@
 
 mod autopilot;
 mod bootstrap;
+mod call_costs;
 mod changes;
 mod copies;
 mod disks;
@@ -13,6 +14,7 @@ mod only_copies;
 mod priorities;
 mod round_trips;
 mod search;
+mod shortcuts;
 mod snapshots;
 mod standbys;
 mod strangers;

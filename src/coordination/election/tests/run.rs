@@ -117,7 +117,8 @@ fn a_priority_displaces_others_only_after_its_delay() {
     let queue = WaitQueue::new(&store, &store.election("e").name).unwrap();
     let context = CallContext::new(store.clone());
     let first = store.election("e");
-    let win = first.win(&queue, session.session_ref(), "first".into(), &context);
+    let entry = first.first_entry("first".into()).unwrap();
+    let win = first.win(&entry, session.session_ref(), None, &context);
     let guard = futures_executor::block_on(win).unwrap();
     // Work that has such a signal must be stopping as soon as it learns that it is outranked.
     guard.entry().set_stop(StopSource::Loop(StopSignal::default()));

@@ -52,17 +52,17 @@ fn the_node_learns_of_released_and_unclaimed_leases() {
     assert_eq!(holders.take_releases(), [id]);
     assert!(holders.take_releases().is_empty());
     let (lease, holders) = self::managed_lease();
-    let taken = UnclaimedLease::granted(Arc::new(lease)).claim();
+    let taken = UnclaimedLease::new(Arc::new(lease), LeaseSource::Granted).claim();
     assert!(
         holders.take_releases().is_empty() && !taken.has_ended(at(300)),
         "the holder has claimed it"
     );
-    drop(UnclaimedLease::granted(Arc::clone(&taken)));
+    drop(UnclaimedLease::new(Arc::clone(&taken), LeaseSource::Granted));
     assert!(taken.has_ended(at(300)));
     assert_eq!(holders.take_releases(), [id]);
     assert_eq!(holders.take_deletions()[0].command, id.revocation());
     let (lease, holders) = self::managed_lease();
-    drop(UnclaimedLease::adopted(Arc::new(lease)));
+    drop(UnclaimedLease::new(Arc::new(lease), LeaseSource::Adopted));
     assert_eq!(holders.take_releases(), [id]);
     assert!(holders.take_deletions().is_empty(), "an adopted lease is not revoked");
 }

@@ -12,15 +12,15 @@ use quorate::{Access, Result, Store};
 use quorate_sim::Faults;
 
 /// The time that a message takes. A call has so few syncs that together they take less.
-const ONE_WAY: Duration = Duration::from_millis(20);
-const SYNC: Duration = Duration::from_millis(4);
+pub(super) const ONE_WAY: Duration = Duration::from_millis(20);
+pub(super) const SYNC: Duration = Duration::from_millis(4);
 
 /// The number of round trips and the number of syncs that a caller waits for.
 type Cost = (u64, u64);
 
 impl MemberScenario {
     /// Creates a cluster that `a` leads, with fixed times for messages and syncs.
-    fn in_zones(voters: usize, standbys: &str) -> Self {
+    pub(super) fn in_zones(voters: usize, standbys: &str) -> Self {
         let scenario = Self::new(voters);
         if !standbys.is_empty() {
             scenario.start_replicas(standbys);
@@ -64,7 +64,7 @@ impl MemberScenario {
             assert_eq!(self.measure(async move { guard.release().await }).1, write, "release");
         }
 
-        let expected = (2 * write.0 + read.0, 2 * write.1);
+        let expected = (2 * write.0, 2 * write.1);
         assert_eq!(self.measure(next_invoice(store.clone())).1, expected, "next_invoice");
 
         // These reads arrive while the rounds of the earlier ones run.
@@ -82,7 +82,7 @@ impl MemberScenario {
     }
 
     /// Returns a client for each member.
-    fn client_on_each_member(&self) -> BTreeMap<String, Store> {
+    pub(super) fn client_on_each_member(&self) -> BTreeMap<String, Store> {
         let mut clients = BTreeMap::new();
         for name in (0..100).map(|number| format!("client-{number}")) {
             if clients.len() == self.names().len() {
@@ -142,9 +142,8 @@ fn cost_of(took: Duration) -> Cost {
 }
 
 /// The example of the README.
-async fn next_invoice(store: Store) -> Result<()> {
-    let guard = store.lock("customer").acquire().await?;
-    store.get("customer").await?;
+pub(super) async fn next_invoice(store: Store) -> Result<()> {
+    let (guard, _) = store.lock("customer").acquire().then(store.get("customer")).await?;
     guard.release().then(store.put("customer", "1")).await.map(drop)
 }
 

@@ -62,6 +62,8 @@ pub struct ReplayedClient {
 struct ReplayedOrigin {
     name: Bytes,
     watermark: u64,
+    /// The value of [`ReplayedClients::uses`] when this origin was opened. Chosen ids have no order.
+    opened_at: u64,
     /// The value of [`ReplayedClients::uses`] when this origin was last opened or used.
     last_use: u64,
     /// Whether this model has evicted the origin. No response of the cluster changes this field.
@@ -100,18 +102,26 @@ impl ReplayedClients {
 
     /// Returns the newest origin of a client that is not a guest.
     pub fn foreign_origin(&self) -> Option<Index> {
-        self.origins.iter().rfind(|(_, origin)| !is_guest(&origin.name)).map(|(id, _)| *id)
+        self.newest_origin(|origin| !is_guest(&origin.name))
     }
 
     /// Returns the newest origin with which the client `name` has written, or 0 if there is none.
     pub fn origin_in_use(&self, name: &str) -> Index {
-        let mut own = self.origins.iter().filter(|(_, origin)| origin.name == name);
-        own.rfind(|(_, origin)| !origin.executed.is_empty()).map_or_default(|(id, _)| *id)
+        let is_in_use =
+            |origin: &ReplayedOrigin| origin.name == name && !origin.executed.is_empty();
+        self.newest_origin(is_in_use).unwrap_or_default()
+    }
+
+    fn newest_origin(&self, selects: impl Fn(&ReplayedOrigin) -> bool) -> Option<Index> {
+        let selected = self.origins.iter().filter(|(_, origin)| selects(origin));
+        selected.max_by_key(|(_, origin)| origin.opened_at).map(|(id, _)| *id)
     }
 
     /// Returns whether the origin `first` of the client `name`, or a later one, was evicted.
     pub fn has_evicted(&self, name: &str, first: Index) -> bool {
-        self.origins.range(first..).any(|(_, origin)| origin.name == name && origin.is_evicted)
+        let since = self.origins.get(&first).map_or(0, |origin| origin.opened_at);
+        let mut later = self.origins.values().filter(|origin| origin.opened_at >= since);
+        later.any(|origin| origin.name == name && origin.is_evicted)
     }
 
     /// Adds an origin. If the table is full, first evicts the least recently used origin.
@@ -129,8 +139,12 @@ impl ReplayedClients {
             }
         }
         self.uses += 1;
-        let origin =
-            ReplayedOrigin { name: name.clone(), last_use: self.uses, ..ReplayedOrigin::default() };
+        let origin = ReplayedOrigin {
+            name: name.clone(),
+            opened_at: self.uses,
+            last_use: self.uses,
+            ..ReplayedOrigin::default()
+        };
         self.origins.insert(id, origin);
     }
 
@@ -142,10 +156,16 @@ impl ReplayedClients {
         response: &CommandResponse,
         max_origins: usize,
     ) -> CheckOutcome {
-        if let (Command::OpenOrigin { name }, CommandResponse::OriginOpened(id)) =
-            (command, response)
+        if let Command::OpenOrigin { name } | Command::OpenChosenOrigin { name, .. } = command
+            && let CommandResponse::OriginOpened(id) = response
         {
-            self.open_origin(*id, name, max_origins);
+            match self.origins.get(id) {
+                None => self.open_origin(*id, name, max_origins),
+                Some(origin) if origin.is_evicted || origin.name != name => {
+                    return Err(format!("client invariant 1: origin {id} is opened again"));
+                }
+                Some(_) => {}
+            }
         }
         let Some(stamp) = stamp else { return Ok(()) };
         if is_guest(&stamp.name) && is_forbidden_command(command) {

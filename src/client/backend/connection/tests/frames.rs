@@ -333,6 +333,7 @@ fn the_frames_of_a_member_match_their_fixture() {
             member: MEMBER,
             limits,
             clients: 7,
+            shortcuts: crate::client::frame::WelcomeShortcuts::default(),
         },
         MemberMessage::Refused(Error::new(ErrorKind::UnsupportedFormat, "text")),
         MemberMessage::Pong {

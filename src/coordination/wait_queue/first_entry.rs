@@ -1,0 +1,93 @@
+//! Enters a wait queue in the commit that grants the session.
+//!
+//! The caller chooses the id of the lease, and submits the grant and the write of the entry together.
+//! They are ordinary writes. If anything goes wrong with the entry, the caller receives only the
+//! session, and enters the queue in the usual way, which also reports any error.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use bytes::Bytes;
+
+use super::{EnterOptions, Entered, WaitQueue};
+use crate::api::call::CallContext;
+use crate::api::{CreatedEntry, KeyAge, KeyDeletion, LeaseChoice, SessionRef};
+use crate::base::ids::{LeaseId, Revision};
+use crate::error::Result;
+
+/// The entry for which a caller opens a session.
+pub(in crate::coordination) struct FirstEntry {
+    pub(in crate::coordination) queue: WaitQueue,
+    pub(in crate::coordination) options: EnterOptions,
+}
+
+/// Deletes a key unless a guard has taken it over.
+struct UnownedKey(Option<KeyDeletion>);
+
+impl Drop for UnownedKey {
+    fn drop(&mut self) {
+        if let Some(deletion) = self.0.take() {
+            deletion.run_in_background();
+        }
+    }
+}
+
+impl FirstEntry {
+    /// Runs `open`. If its first poll submits a grant with `choice`, also creates the entry.
+    pub(in crate::coordination) async fn enter_with<S>(
+        &self,
+        context: &CallContext,
+        choice: &LeaseChoice,
+        open: impl Future<Output = Result<S>>,
+        session_of: fn(&S) -> &SessionRef,
+    ) -> Result<(S, Option<Entered>)> {
+        let mut open = pin!(open);
+        if let Poll::Ready(opened) =
+            poll_fn(|context| Poll::Ready(open.as_mut().poll(context))).await
+        {
+            return Ok((opened?, None));
+        }
+        let Some(lease) = choice.chosen() else { return Ok((open.await?, None)) };
+        let store = &self.queue.store;
+        let key = self.queue.new_key(lease, &self.options);
+        let seen = store.info().revision;
+        let Ok(Some(created)) = Box::pin(self.write(&key, lease, context)).await else {
+            return Ok((open.await?, None));
+        };
+
+        let age = KeyAge::CreatedAt(created.token);
+        let mut unowned = UnownedKey(Some(KeyDeletion::new(store, key.clone(), lease, age)));
+        let session = open.await?;
+        let session_ref = session_of(&session);
+        // The session has another lease if the chosen id was in use, or if the grant was too late.
+        if session_ref.lease() != lease {
+            return Ok((session, None));
+        }
+        unowned.0 = None;
+        let entered = self.adopt(session_ref, key, seen, created);
+        Ok((session, entered))
+    }
+
+    async fn write(
+        &self,
+        key: &Bytes,
+        lease: LeaseId,
+        context: &CallContext,
+    ) -> Result<Option<CreatedEntry>> {
+        self.queue.store.check_pending_deletions()?;
+        self.queue.check_not_own(&self.options)?;
+        self.options.write(key).run(&self.queue.store, lease, context).await
+    }
+
+    fn adopt(
+        &self,
+        session_ref: &SessionRef,
+        key: Bytes,
+        seen: Revision,
+        created: CreatedEntry,
+    ) -> Option<Entered> {
+        let waiter = session_ref.waiter_key(&self.queue.store, key.clone(), seen);
+        self.queue.entered(session_ref, key, &self.options, created, waiter).ok()
+    }
+}

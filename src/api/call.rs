@@ -3,7 +3,7 @@
 //! ```text
 //!   Put, Get, Txn ..    a builder with options    one request        call/method_call.rs
 //!   Call<T>             no options                an async function that makes one or several
-//!                                                 requests, one after the other
+//!                                                 requests
 //! ```
 //!
 //! Both kinds have the same methods. [`impl_call`] adds them to a builder.
@@ -324,6 +324,13 @@ impl CallContext {
     /// Returns the context for requests that are repeated after a timeout, as all loops do.
     pub(crate) fn for_retries(self) -> Self {
         Self { min_timeout: self.store.backend_limits().retry_timeout(), ..self }
+    }
+
+    /// Returns the context for requests that run together.
+    ///
+    /// A thread that writes the log blocks in each request, so it would run them one at a time.
+    pub(crate) fn concurrent(&self) -> Self {
+        Self { runs_log_io: false, ..self.clone() }
     }
 
     /// Returns the timeout of each request.

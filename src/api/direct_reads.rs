@@ -10,6 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 
 use super::call::{Call, CallContext, Method, Steps, SubmitContext, Submitted};
 use super::chunks::read_chunk;
@@ -25,6 +26,15 @@ use crate::requests::{
 };
 use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{KeyIdentity, QueueSummary};
+
+/// The most requests that a loop sends together.
+const MAX_BATCH_REQUESTS: usize = 128;
+
+/// The most bytes in these requests, so that the last one does not time out on a slow link.
+const MAX_BATCH_BYTES: usize = 256 << 10;
+
+/// A loop takes at most this part of the pending requests of a node, and of their bytes.
+const BATCH_DIVISOR: usize = 8;
 
 impl<Q: ReadQuery> Method for Read<Q> {
     /// The response to the lookup of a client, or to the wait of a node.
@@ -151,6 +161,22 @@ impl Store {
     /// limit, whereas a link makes them wait.
     pub(crate) fn max_concurrent_reads(&self) -> usize {
         if self.is_client() { usize::MAX } else { self.backend_limits().max_pending_requests / 2 }
+    }
+
+    /// Returns how many requests of up to `request_bytes` a loop sends together, so that they share
+    /// round trips and syncs. The result is at least 1.
+    ///
+    /// On a node, they leave most of the room for requests to other callers. A link ensures that
+    /// with backpressure.
+    pub(crate) fn batch_len(&self, request_bytes: usize) -> usize {
+        let mut requests = MAX_BATCH_REQUESTS;
+        let mut bytes = MAX_BATCH_BYTES;
+        if !self.is_client() {
+            let limits = self.backend_limits();
+            requests = requests.min(limits.max_pending_requests / BATCH_DIVISOR);
+            bytes = bytes.min(limits.max_pending_bytes / BATCH_DIVISOR);
+        }
+        requests.min(bytes / request_bytes.max(1)).max(1)
     }
 
     /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.
@@ -283,12 +309,15 @@ pub(crate) async fn client_names(
 
     // A client sends the keys to its member, in parts that fit into a request.
     let keys = Vec::from_iter(leased.iter().map(|kv| Bytes::copy_from_slice(kv.record().key())));
-    let longest = keys.iter().map(Bytes::len).max().unwrap_or(0);
-    let fitting_keys =
-        context.store.backend_limits().max_request_bytes / (longest + size_of::<u64>());
+    let key_bytes = keys.iter().map(Bytes::len).max().unwrap_or(0) + size_of::<u64>();
+    let fitting_keys = context.store.backend_limits().max_request_bytes / key_bytes;
+    let part_keys = fitting_keys.clamp(1, MAX_NAMED_LEASES);
+    let context = context.concurrent();
     let mut names = BTreeMap::new();
-    for keys in keys.chunks(fitting_keys.clamp(1, MAX_NAMED_LEASES)) {
-        names.extend(context.submit(read::ClientNames { keys: keys.to_vec() }).await?);
+    for batch in keys.chunks(part_keys * context.store.batch_len(part_keys * key_bytes)) {
+        let parts = batch.chunks(part_keys).map(|keys| read::ClientNames { keys: keys.to_vec() });
+        let responses = try_join_all(parts.map(|part| context.submit(part))).await?;
+        names.extend(responses.into_iter().flatten());
     }
     Ok(names)
 }

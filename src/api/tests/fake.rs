@@ -212,6 +212,10 @@ impl FakeNode {
         self.limits.lock().quota_bytes = bytes;
     }
 
+    pub(crate) fn set_max_pending_requests(&self, requests: usize) {
+        self.limits.lock().max_pending_requests = requests;
+    }
+
     pub fn include_history_in_quota(&self) {
         self.limits.lock().quota_includes_history = true;
     }

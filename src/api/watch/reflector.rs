@@ -324,6 +324,7 @@ async fn list_separately(context: &CallContext, watch: Watch) -> Result<WatchedR
     let revision = chunks.revision();
     watcher.skip_past(revision);
 
+    let context = &context.concurrent();
     let mut contents = RangeContents { revision, kvs: Vec::new(), unreadable: Vec::new() };
     while let Some(chunk) = chunks.next().await {
         let reads = stream::iter(chunk?).map(|kv| read_value(context, kv, revision));

@@ -161,7 +161,8 @@ impl<T: ?Sized> Queue<T> {
         let queue = self.untyped();
         let options = ListOptions { after: None, limit: DEFAULT_LIMIT };
         let call = LazyCall::new(options, move |ListOptions { after, limit }| {
-            queue.read(async move |reader| {
+            queue.read(async move |mut reader| {
+                reader.context = reader.context.concurrent();
                 repeat_if_compacted(|| reader.list(state, after.as_deref(), limit)).await
             })
         });

@@ -50,3 +50,27 @@ pub(crate) fn all_keys(store: &Store) -> Vec<String> {
 pub(crate) fn reserved(text: &str) -> Vec<u8> {
     text.split('#').map(str::as_bytes).collect::<Vec<_>>().join(&b"\xffquorate/"[..])
 }
+
+/// Runs `future` while the node responds to all pending requests together, until none is left.
+///
+/// Returns the output if there is one, and the number of requests in each round trip.
+pub(crate) fn run_in_rounds<F: Future + Unpin>(
+    node: &FakeNode,
+    future: &mut F,
+) -> (Option<F::Output>, Vec<usize>) {
+    node.set_mode(FakeMode::Hold);
+    let mut rounds = Vec::new();
+    let output = loop {
+        // A future that runs many others can yield before it has polled all of them.
+        let output = (0..200).find_map(|_| poll_once(future));
+        let held = node.take_held();
+        if output.is_some() || held.is_empty() {
+            break output;
+        }
+        rounds.push(held.len());
+        node.hold(held);
+        node.respond();
+    };
+    node.set_mode(FakeMode::RespondAtOnce);
+    (output, rounds)
+}

@@ -43,6 +43,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 pub use self::claim::Claim;
 pub use self::enqueue::Enqueue;
@@ -63,6 +64,10 @@ pub(super) use crate::state_machine::queue::{
 };
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::{Command, CommandResponse};
+
+/// The most writes that clear a queue together. They delete about 4,000 jobs, and any other write
+/// that follows them in the log waits for that.
+const MAX_CONCURRENT_CLEARS: usize = 16;
 
 /// A durable queue of jobs, each of which goes to one worker at a time, until it is done or dead.
 ///
@@ -198,8 +203,8 @@ impl<T: ?Sized> Queue<T> {
     /// Deletes all jobs of the queue in all states, and forgets the ids of the finished ones.
     ///
     /// The outcomes are deleted too, but a paused queue stays paused. The call deletes a few
-    /// hundred jobs with each write, so other writes do not wait for it. It ends when the queue is
-    /// empty, so stop the producers first.
+    /// hundred jobs with each write, and sends up to 16 writes together, so other writes wait only
+    /// briefly. It ends when the queue is empty, so stop the producers first.
     ///
     /// # Errors
     ///
@@ -208,8 +213,20 @@ impl<T: ?Sized> Queue<T> {
         let queue = self.directory();
         Call::new(&self.store, async move |context| {
             let queue = queue?;
-            while change_jobs(&context, queue.clone(), JobChange::Clear).await? {}
-            Ok(())
+            let context = context.concurrent();
+            let max_writes = MAX_CONCURRENT_CLEARS.min(context.store.batch_len(queue.len()));
+            let mut written = 0;
+            loop {
+                // The batches grow, so that a short queue causes few writes that find nothing.
+                let writes = written.clamp(1, max_writes);
+                let clear = |_| change_jobs(&context, queue.clone(), JobChange::Clear);
+                // Wait for all writes, also after an error: a late one would delete newer jobs.
+                let results = join_all((0..writes).map(clear)).await;
+                if results.into_iter().collect::<Result<Vec<_>>>()?.contains(&false) {
+                    return Ok(());
+                }
+                written += writes;
+            }
         })
     }
 

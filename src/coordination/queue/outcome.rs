@@ -5,14 +5,18 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 
-use super::{Queue, change_jobs};
-use crate::api::call::Call;
+use super::{MAX_CONCURRENT_CLEARS, Queue, change_jobs};
+use crate::api::call::{Call, CallContext};
 use crate::api::{EnqueueResponse, KeyRange, KeyValue, Op, Store, Txn, TxnResponse};
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::queue::{
     CLEARED_KEYS, JobChange, JobEnding, JobKey, JobPart, MAX_ID_BYTES, OutcomeRecord,
 };
+
+/// The most bytes in the keys that [`Queue::clear_outcomes`] reads at a time.
+const PAGE_BYTES: usize = 1 << 20;
 
 /// How a job has ended, returned by [`Queue::outcome`].
 ///
@@ -152,20 +156,18 @@ impl<T: ?Sized> Queue<T> {
             let directory = queue.directory()?;
             let all = KeyRange::prefix(JobPart::Outcome.prefix(&queue.scoped_directory()?));
             let end = all.end().expect("the range of the outcomes has an end");
-            // Leave half of a request to the name of the queue and to the fences.
-            let limit = context.store.backend_limits().max_request_bytes / (4 * MAX_ID_BYTES);
+            let context = context.concurrent();
+            let entry_bytes = all.start().len() + MAX_ID_BYTES;
+            let page_keys = (MAX_CONCURRENT_CLEARS * CLEARED_KEYS).min(PAGE_BYTES / entry_bytes);
             let mut start = all.start().to_vec();
             loop {
-                let read = context.store.range(&start[..]..end).limit(limit.clamp(1, CLEARED_KEYS));
+                let read = context.store.range(&start[..]..end).limit(page_keys);
                 let page = context.run(read).await?;
                 let ended = page.kvs.iter().filter(|kv| OutcomeRecord::of(kv).ending.is_some());
                 let receipt =
                     |kv: &KeyValue| Bytes::copy_from_slice(&kv.key()[all.start().len()..]);
-                let receipts: Vec<_> = ended.map(receipt).collect();
-                let change = || JobChange::ClearOutcomes { receipts: receipts.clone() };
-                while !receipts.is_empty()
-                    && change_jobs(&context, directory.clone(), change()).await?
-                {}
+                let receipts = Vec::from_iter(ended.map(receipt));
+                delete_outcomes(&context, &directory, &receipts).await?;
                 match page.kvs.last().filter(|_| page.more) {
                     Some(last) => start = [last.key(), b"\0"].concat(),
                     None => return Ok(()),
@@ -173,6 +175,24 @@ impl<T: ?Sized> Queue<T> {
             }
         })
     }
+}
+
+/// Deletes the outcomes with these receipts, in concurrent writes.
+async fn delete_outcomes(context: &CallContext, queue: &Bytes, receipts: &[Bytes]) -> Result<()> {
+    // Leave half of a request to the name of the queue and to the fences.
+    let fitting = context.store.backend_limits().max_request_bytes / (4 * MAX_ID_BYTES);
+    let part_len = fitting.clamp(1, CLEARED_KEYS);
+    let longest = receipts.iter().map(Bytes::len).max().unwrap_or(0);
+    let writes = context.store.batch_len(queue.len() + part_len * (longest + size_of::<u32>()));
+    for batch in receipts.chunks(part_len * writes) {
+        let deletions = batch.chunks(part_len).map(|part| async move {
+            let change = || JobChange::ClearOutcomes { receipts: part.to_vec() };
+            while change_jobs(context, queue.clone(), change()).await? {}
+            Ok(())
+        });
+        join_all(deletions).await.into_iter().collect::<Result<()>>()?;
+    }
+    Ok(())
 }
 
 /// Reads the two keys of one outcome.

@@ -7,7 +7,9 @@ mod worker;
 use std::sync::Arc;
 
 use super::*;
-use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, poll_once, responding_node};
+use crate::api::tests::fake::stepping::{
+    all_keys, notify_and_poll, poll_once, responding_node, run_in_rounds,
+};
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
 use crate::api::{Compare, EnqueueStatus, Op, Session};
 use crate::error::{ErrorKind, WriteOutcome};
@@ -274,6 +276,44 @@ fn clearing_a_queue_takes_several_writes_and_leaves_nothing() {
     queue.clear().wait().unwrap();
     assert!(writes(&node) > 3 && jobs[2].is_lost());
     assert_eq!(all_keys(&queue.store), [""; 0]);
+}
+
+/// SEL-40
+#[test]
+fn the_writes_that_clear_a_queue_run_in_growing_batches() {
+    for (jobs, max_pending, expected) in [
+        (1, 16_384, &[1, 1][..]),
+        (10_000, 16_384, &[1, 1, 2, 4, 8, 16, 16]),
+        (1_500, 16, &[1, 1, 2, 2, 2]),
+    ] {
+        let (node, queue, _session) = open_queue();
+        node.set_max_pending_requests(max_pending);
+        (0..jobs).for_each(|number| enqueue(&queue, &number.to_string()));
+        let (result, rounds) = run_in_rounds(&node, &mut queue.clear());
+        result.unwrap().unwrap();
+        assert_eq!(rounds, expected);
+        assert_eq!(all_keys(&queue.store), [""; 0]);
+    }
+}
+
+/// SEL-40: a write that is still pending after the call could delete a job that is enqueued later.
+#[test]
+fn clearing_a_queue_waits_for_its_other_writes_after_an_error() {
+    let (node, queue, _session) = open_queue();
+    (0..1_000).for_each(|number| enqueue(&queue, &number.to_string()));
+    node.set_mode(FakeMode::Hold);
+    let mut clear = queue.clear();
+    for _ in 0..2 {
+        assert!(poll_once(&mut clear).is_none());
+        node.respond();
+    }
+    assert!(poll_once(&mut clear).is_none());
+    let mut held = node.take_held();
+    held.remove(0).response.send(Err(Error::new(ErrorKind::Overloaded, "injected")));
+    assert!(poll_once(&mut clear).is_none());
+    node.hold(held);
+    node.respond();
+    assert_eq!(poll_once(&mut clear).unwrap().unwrap_err().kind(), ErrorKind::Overloaded);
 }
 
 /// JOB-7

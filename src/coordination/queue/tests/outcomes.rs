@@ -112,17 +112,20 @@ fn no_call_waits_for_an_outcome_that_cannot_come() {
     assert_eq!(all_keys(&queue.store), [""; 0]);
 }
 
-/// JOB-19
+/// JOB-19, SEL-40
 #[test]
 fn outcomes_can_be_deleted_without_the_jobs() {
-    let (_node, queue, session) = open_queue();
+    let (node, queue, session) = open_queue();
     let enqueue = || queue.enqueue("").keep_outcome(OUTCOME_TTL).wait().unwrap();
     let jobs = Vec::from_iter((0..600).map(|_| enqueue()));
     let (ended, waiting) = jobs.split_at(599);
     for _ in ended {
         claim(&queue, &session).ack_with("result").wait().unwrap();
     }
-    queue.clear_outcomes().wait().unwrap();
+    let (result, rounds) = run_in_rounds(&node, &mut queue.clear_outcomes());
+    result.unwrap().unwrap();
+    // The requests of this node have room for only one receipt. Each write is repeated once.
+    assert_eq!(rounds, [1, 128, 128, 128, 128, 128, 128, 128, 128, 87, 87]);
     for job in ended {
         assert_eq!(queue.try_outcome(job).wait().unwrap_err().kind(), ErrorKind::KeyNotFound);
     }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::future::join_all;
 
 use super::record::{ScheduleDefinition, ScheduleRecord};
 use super::{StoredRecord, end_of_records, read_stored};
@@ -36,7 +37,7 @@ use crate::base::escaped::Escaped;
 use crate::base::ids::LeaseId;
 use crate::base::wall_clock::WallClock;
 use crate::coordination::role::DEFAULT_TTL;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 const AUTHOR: &str = "author-";
 const CHECKSUM: &str = "author-checksum-";
@@ -69,9 +70,12 @@ enum DeclarationOutcome {
     Done,
     /// Another definition has lost its author, but one of its runners may still take over.
     Deferred,
+    /// The runner must become the author, but has no session yet.
+    NeedsSession,
 }
 
-type Declarations<'a> = VecDeque<(&'a String, &'a ScheduleDefinition)>;
+type Declaration<'a> = (&'a String, &'a ScheduleDefinition);
+type Declarations<'a> = VecDeque<Declaration<'a>>;
 
 impl<'a> Declarer<'a> {
     pub(super) fn new(
@@ -116,7 +120,7 @@ impl<'a> Declarer<'a> {
 
     /// Declares each of the schedules once, and returns the deferred ones.
     ///
-    /// A declaration that fails goes after the others.
+    /// The declarations of a batch run together. A declaration that fails goes after the others.
     async fn declare_all<'given>(
         &mut self,
         mut waiting: Declarations<'given>,
@@ -124,24 +128,57 @@ impl<'a> Declarer<'a> {
     ) -> Result<Declarations<'given>> {
         let mut retry = self.monitor.retry();
         let mut deferred = Declarations::new();
-        while let Some((name, definition)) = waiting.pop_front() {
-            match self.declare(name, definition, cause).await {
-                Ok(DeclarationOutcome::Done) => {}
-                Ok(DeclarationOutcome::Deferred) => deferred.push_back((name, definition)),
-                Err(error) => {
-                    if error.kind() == ErrorKind::LeaseNotFound {
-                        self.session = None;
+        let sizes = waiting.iter().map(|(name, definition)| write_bytes(name, definition));
+        let batch_len = self.context.store.batch_len(sizes.max().unwrap_or(0));
+        while !waiting.is_empty() {
+            let batch = Vec::from_iter(waiting.drain(..batch_len.min(waiting.len())));
+            let results = self.declare_batch(&batch, cause).await;
+            let mut has_failed = false;
+            for (declaration, result) in batch.into_iter().zip(results) {
+                match result {
+                    Ok(DeclarationOutcome::Done) => {}
+                    Ok(DeclarationOutcome::Deferred) => deferred.push_back(declaration),
+                    Ok(DeclarationOutcome::NeedsSession) => waiting.push_back(declaration),
+                    Err(error) => {
+                        waiting.push_back(declaration);
+                        retry.check(error)?;
+                        has_failed = true;
                     }
-                    waiting.push_back((name, definition));
-                    retry.pause_after(error).await?;
                 }
+            }
+            if has_failed {
+                pause(&self.context.store, retry.next_pause(Duration::ZERO)).await?;
             }
         }
         Ok(deferred)
     }
 
-    async fn declare(
+    /// Runs the declarations together. Then opens one session for all that need one.
+    async fn declare_batch(
         &mut self,
+        batch: &[Declaration<'_>],
+        cause: DeclarationCause,
+    ) -> Vec<Result<DeclarationOutcome>> {
+        let declarations = batch.iter().map(|(name, new)| self.declare(name, new, cause));
+        let mut results = join_all(declarations).await;
+        let is_lease_missing = |error: &Error| error.kind() == ErrorKind::LeaseNotFound;
+        if results.iter().any(|result| result.as_ref().is_err_and(is_lease_missing)) {
+            self.session = None;
+        }
+        let needs_session =
+            |result: &&mut _| matches!(result, Ok(DeclarationOutcome::NeedsSession));
+        if let Some(result) = results.iter_mut().find(needs_session) {
+            let open = self.context.store.session(DEFAULT_TTL);
+            match open.timeout(self.context.request_timeout()).await {
+                Ok(session) => self.session = Some(session),
+                Err(error) => *result = Err(error),
+            }
+        }
+        results
+    }
+
+    async fn declare(
+        &self,
         name: &str,
         new: &ScheduleDefinition,
         cause: DeclarationCause,
@@ -169,7 +206,7 @@ impl<'a> Declarer<'a> {
             let becomes_author = !matches!(old, StoredRecord::Missing);
             let mut author_puts = Vec::new();
             if becomes_author {
-                let lease = self.lease().await?;
+                let Some(lease) = self.lease() else { return Ok(DeclarationOutcome::NeedsSession) };
                 author_puts.push(Op::put(author_key(CHECKSUM, name), checksum_of(new)));
                 author_puts.push(Op::put(author_key(ALIVE, name), "").lease(lease));
             }
@@ -197,14 +234,14 @@ impl<'a> Declarer<'a> {
             && context.run(context.store.get(author_key(ALIVE, name))).await?.kv.is_none())
     }
 
-    async fn lease(&mut self) -> Result<LeaseId> {
-        if let Some(session) = self.session.as_ref().filter(|session| !session.is_lost()) {
-            return Ok(session.lease());
-        }
-        let open = self.context.store.session(DEFAULT_TTL);
-        let session = open.timeout(self.context.request_timeout()).await?;
-        Ok(self.session.insert(session).lease())
+    fn lease(&self) -> Option<LeaseId> {
+        self.session.as_ref().filter(|session| !session.is_lost()).map(Session::lease)
     }
+}
+
+/// Returns about the size of the write that declares a schedule. It has the name in four keys.
+fn write_bytes(name: &str, definition: &ScheduleDefinition) -> usize {
+    encode(definition).len() + 4 * author_key(CHECKSUM, name).len()
 }
 
 /// Returns the schedules whose authors have ended, as far as `update` shows.
@@ -250,7 +287,11 @@ fn name_in(kind: &str, key: &[u8]) -> Option<String> {
 
 /// Returns the checksum as text, which no member mistakes for the start of a record.
 fn checksum_of(definition: &ScheduleDefinition) -> String {
+    format!("{:08x}", checksum(0, &encode(definition)))
+}
+
+fn encode(definition: &ScheduleDefinition) -> BytesMut {
     let mut encoded = BytesMut::new();
     definition.encode_to(&mut encoded);
-    format!("{:08x}", checksum(0, &encoded))
+    encoded
 }

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-use crate::api::tests::fake::stepping::{notify_and_poll, poll_once, responding_node};
+use crate::api::tests::fake::stepping::{
+    notify_and_poll, poll_once, responding_node, run_in_rounds,
+};
 use crate::api::tests::fake::{FakeNode, FakeResponse};
 use crate::base::schedule::{ScheduleOutline, Timing};
 use crate::base::sync::Mutex;
@@ -442,6 +444,34 @@ fn an_invalid_schedule_is_refused() {
     let mut twice = bench.schedules.run([every(second), every(2 * second)]);
     assert!(poll_once(&mut twice).unwrap().unwrap_err().is_invalid());
     assert_eq!(bench.take_writes(), 0);
+}
+
+/// SEL-40
+#[test]
+fn a_runner_declares_its_schedules_together() {
+    let bench = ScheduleBench::new();
+    let start = |count: usize, hours: u64| {
+        let interval = Duration::from_millis(hours * HOUR);
+        let schedule = |number: usize| Schedule::every(number.to_string(), interval, bench.job());
+        let mut runner = bench.schedules.run((0..count).map(schedule));
+        let (result, rounds) = run_in_rounds(&bench.node, &mut runner);
+        assert!(result.is_none());
+        let stored = bench.schedules.list().wait().unwrap();
+        assert_eq!(stored.len(), count);
+        assert!(stored.iter().all(|info| info.timing == stored[0].timing));
+        (runner, rounds)
+    };
+    // Each of two batches reads the records and the markers, and writes. The authors are read last.
+    assert_eq!(start(200, 1).1, [129, 128, 128, 72, 72, 72, 1]);
+    assert_eq!(start(201, 1).1, [129, 1, 1, 73, 1]);
+
+    // All changed schedules share one session.
+    let (_author, rounds) = start(201, 2);
+    assert_eq!(rounds, [129, 1, 128, 128, 73, 73, 1]);
+    assert_eq!(bench.store.leases().wait().unwrap().leases.len(), 1);
+
+    bench.node.set_max_pending_requests(16);
+    assert_eq!(start(201, 2).1[..3], [3, 2, 2]);
 }
 
 /// SCH-10: an election has lost runs in Dkron.

@@ -1,8 +1,9 @@
 //! Reads a range in chunks at one revision, for ranges that are too large to hold in memory.
 //!
 //! On a node, the initial request only chooses the revision. The caller's thread then reads the
-//! chunks, and a `RevisionPin` keeps garbage collection from freeing that revision. On a client,
-//! each chunk is a separate request, and the first request chooses the revision.
+//! chunks, and a `RevisionPin` keeps garbage collection from freeing that revision. A client
+//! requests *pages*, and its first request chooses the revision. Each page costs a round trip, so
+//! it can hold many chunks: of the caller's limits, only `chunk_bytes` applies to it.
 //!
 //! The first chunk is small, so that it is available soon. The size then doubles with every chunk
 //! up to a limit.
@@ -16,7 +17,7 @@ mod tests;
 use std::iter::FusedIterator;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::{fmt, mem};
+use std::{fmt, mem, vec};
 
 use bytes::Bytes;
 use futures_core::stream::{FusedStream, Stream};
@@ -40,6 +41,10 @@ const DEFAULT_CHUNK_KEYS: usize = 1_000;
 
 /// The default of [`ChunkedRead::chunk_bytes`].
 const DEFAULT_CHUNK_BYTES: usize = 1 << 20;
+
+/// How many times more keys a client requests after a full page. A caller that stops early wastes
+/// little, and a long range needs few round trips to reach the largest pages.
+const PAGE_GROWTH: usize = 8;
 
 /// How many keys of a chunk are read before its size is first checked.
 const FIRST_PART_KEYS: usize = 64;
@@ -110,8 +115,9 @@ pub(crate) struct ChunksQuery {
 /// behind the current one, or if the member installs a snapshot that does not contain the revision.
 /// It fails with [`Closed`](crate::ErrorKind::Closed) after the node was closed.
 ///
-/// On a client, each chunk is a request with the `request_timeout` and the errors of
-/// [`Get`](crate::kv::Get). It fails with `is_compacted` as soon as the revision is compacted.
+/// A client requests up to [`chunk_bytes`](ChunkedRead::chunk_bytes) at a time, which can be
+/// several chunks. Each request has the `request_timeout` and the errors of
+/// [`Get`](crate::kv::Get). It fails with `is_compacted` if the revision is compacted.
 ///
 /// ```
 /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
@@ -130,8 +136,12 @@ pub(crate) struct ChunksQuery {
 pub struct RangeChunks {
     store: Store,
     revision: Revision,
-    /// The query for the next chunk. Its keys have the prefix of the scope.
+    /// The query for the next page. Its keys have the prefix of the scope.
     query: ChunkQuery,
+    /// The keys of the last page that the caller has not received yet.
+    fetched: vec::IntoIter<KeyValue>,
+    /// The maximum number of keys in the next chunk.
+    next_keys: usize,
     /// The maximum number of keys in any chunk.
     max_keys: usize,
     reserved: ReservedKeys,
@@ -141,9 +151,9 @@ pub struct RangeChunks {
 }
 
 enum ChunksState {
-    /// A chunk was returned, and other tasks have not run since.
+    /// A page was returned, and other tasks have not run since.
     Returned,
-    /// The next chunk can be read or requested.
+    /// The next page can be read or requested.
     Idle,
     /// A client waits for the next page from its member.
     Requested(PendingResponse<ChunkPage>),
@@ -171,6 +181,8 @@ impl ChunksQuery {
             store: store.clone(),
             revision,
             query: ChunkQuery { at: Some(revision), ..self.first.clone() },
+            fetched: vec::IntoIter::default(),
+            next_keys: self.first.max_keys,
             max_keys: self.max_keys,
             reserved: ReservedKeys::of_request(&self.first.range, self.skips_reserved),
             pin: None,
@@ -269,7 +281,7 @@ impl RangeChunks {
     /// Returns the next page, or `None` after the end.
     ///
     /// Whenever this returns `Ready`, `self.state` is `Ended`. [`advance`](Self::advance) then
-    /// changes the state if more chunks follow.
+    /// changes the state if more pages follow.
     fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<ChunkPage>>> {
         loop {
             self.state = match mem::replace(&mut self.state, ChunksState::Ended) {
@@ -322,20 +334,34 @@ impl RangeChunks {
             .map(ChunksState::Requested)
     }
 
-    /// Prepares the query for the chunk after `page`, and returns the selected keys of `page`.
-    fn advance(&mut self, mut page: ChunkPage) -> Vec<KeyValue> {
+    /// Keeps the selected keys of `page`, and prepares the query for the next page.
+    fn advance(&mut self, mut page: ChunkPage) {
         self.query.max_keys = if page.kvs.len() < self.query.max_keys {
             // The page is short because it hit the byte limit, or because the range has ended.
             // Later entries probably have a similar size, so request only this many keys next time.
             page.kvs.len()
-        } else {
+        } else if self.pin.is_some() {
             self.query.max_keys.saturating_mul(2).min(self.max_keys)
+        } else {
+            self.query.max_keys.saturating_mul(PAGE_GROWTH)
         };
         self.query.after = remove_skipped(&mut page, &self.query.range, self.reserved);
         if self.query.after.is_some() {
             self.state = ChunksState::Returned;
         }
-        self.store.scope().strip_kvs(page.kvs)
+        self.fetched = self.store.scope().strip_kvs(page.kvs).into_iter();
+    }
+
+    /// Cuts the next chunk from the last page, if any of its keys are left.
+    fn take_chunk(&mut self) -> Option<Vec<KeyValue>> {
+        let chunk: Vec<_> = match self.fetched.len() {
+            0 => return None,
+            // This reuses the memory of a whole page.
+            left if left <= self.next_keys => mem::take(&mut self.fetched).collect(),
+            _ => self.fetched.by_ref().take(self.next_keys).collect(),
+        };
+        self.next_keys = (2 * chunk.len()).min(self.max_keys);
+        Some(chunk)
     }
 }
 
@@ -402,18 +428,16 @@ impl Stream for RangeChunks {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let chunk = loop {
+            if let Some(chunk) = self.take_chunk() {
+                break Some(Ok(chunk));
+            }
             match ready!(self.poll_page(context)) {
-                Ok(Some(page)) => {
-                    let kvs = self.advance(page);
-                    if !kvs.is_empty() {
-                        break Some(Ok(kvs));
-                    }
-                }
+                Ok(Some(page)) => self.advance(page),
                 Ok(None) => break None,
                 Err(error) => break Some(Err(error)),
             }
         };
-        if self.is_terminated() {
+        if matches!(self.state, ChunksState::Ended) {
             self.pin = None;
         }
         Poll::Ready(chunk)
@@ -422,7 +446,7 @@ impl Stream for RangeChunks {
 
 impl FusedStream for RangeChunks {
     fn is_terminated(&self) -> bool {
-        matches!(self.state, ChunksState::Ended)
+        matches!(self.state, ChunksState::Ended) && self.fetched.len() == 0
     }
 }
 

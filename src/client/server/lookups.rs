@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::ServedClient;
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{KeyRange, RevisionPin, STEP_KEYS};
+use crate::mvcc::{KeyRange, RevisionPin};
 use crate::requests::{
     ChangeWait, ChunkPage, ChunkQuery, HashResult, KeyHash, Lookup, MAX_NAMED_LEASES,
     MAX_RESPONSE_BYTES, Request, Response, ResponseValue, read, wait,
@@ -15,7 +15,7 @@ use crate::state_machine::queue::check_directory;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, LeaseKeys, TurnQuery, decode_standing_claim, queue_directory};
 
-/// The maximum size of the keys and values in a chunk.
+/// The maximum size of the keys and values in a chunk, and also of their metadata.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 
 /// The maximum size of a key's metadata in a frame.
@@ -197,9 +197,9 @@ impl ServedClient {
         if query.after.as_ref().is_some_and(|after| !query.range.contains(after)) {
             return Err(Error::invalid("a chunk begins outside of its range"));
         }
-        let max_keys = STEP_KEYS.min(self.server.part_bytes() / KEY_OVERHEAD_BYTES);
-        query.max_keys = query.max_keys.clamp(1, max_keys);
-        query.max_bytes = query.max_bytes.min(MAX_CHUNK_BYTES).min(self.server.part_bytes());
+        let max_bytes = MAX_CHUNK_BYTES.min(self.server.part_bytes());
+        query.max_keys = query.max_keys.clamp(1, max_bytes / KEY_OVERHEAD_BYTES);
+        query.max_bytes = query.max_bytes.min(max_bytes);
         Ok(query)
     }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use futures_core::FusedStream;
+use futures_executor::block_on;
 use futures_util::future::Either;
 
 use crate::Store;
@@ -259,4 +261,38 @@ fn contenders_on_a_client_have_no_member() {
     assert_eq!(contenders, member.lock("l").contenders().wait().unwrap());
     assert_eq!(contenders.holders[0].member_name.as_deref(), Some("a"));
     assert_eq!(contenders.waiters[0].member, None);
+}
+
+/// KV-19
+#[test]
+fn a_client_cuts_large_pages_into_chunks() {
+    let (client, store, member) = connect();
+    for key in 0..3_000 {
+        member.put(format!("{key:04}"), "v").wait().unwrap();
+    }
+    let mut pages = Vec::new();
+    let mut serve = || {
+        let submission = client.state.lock().waiting.remove(0);
+        let Request::Read(ReadRequest::Lookup(lookup)) = &submission.request else { panic!() };
+        let Lookup::Chunk(read::Chunk { query, freshness }) = &**lookup else { panic!() };
+        let pin = &mut None;
+        let steps = block_on(member.look_up_chunk(query, *freshness, Duration::MAX, pin));
+        let page = steps.unwrap().wait(&member).unwrap();
+        pages.push(page.kvs.len());
+        submission.response.send(Ok(Response::Chunk(page)));
+    };
+    let mut read = store.chunks(..).chunk_keys(50).chunk_bytes(5_000);
+    assert!(poll_once(&mut read).is_none());
+    serve();
+    let mut stream = poll_once(&mut read).unwrap().unwrap();
+    let mut chunks = Vec::new();
+    while !stream.is_terminated() {
+        match poll_once(&mut stream.next()) {
+            Some(chunk) => chunks.push(chunk.unwrap().unwrap()),
+            None => serve(),
+        }
+    }
+    assert_eq!(pages, [10, 80, 640, 1_000, 1_000, 270]);
+    assert_eq!(chunks.concat(), member.range(..).wait().unwrap().kvs);
+    assert!(chunks.windows(2).all(|pair| pair[1].len() <= 50.min(2 * pair[0].len())));
 }

@@ -21,6 +21,6 @@ pub(crate) mod view;
 
 pub use self::live::{
     Admin, ClientSummary, ContenderSummary, GroupMemberSummary, GroupSummary, LockSummary,
-    MemberSummary, Monitor, NodeSummary, Overview, QueueSummary, ScheduleSummary, ShardsSummary,
-    WorkerSummary,
+    MemberSummary, Monitor, NodeSummary, Overview, OverviewList, QueueSummary, ScheduleSummary,
+    ShardsSummary, WorkerSummary,
 };

@@ -95,4 +95,17 @@ impl RevisionPin {
         let records = self.read(|index, at| index.live_records(&span, at, max_keys))?;
         Ok(records.into_iter().map(KeyValue::new).collect())
     }
+
+    /// Returns the first reserved key of `range` after the key `after`, in any scope.
+    ///
+    /// The cost is logarithmic in the number of keys. It also grows with the keys that were created
+    /// or deleted after the pinned revision.
+    pub fn first_reserved(
+        &self,
+        range: &KeyRange,
+        after: Option<&[u8]>,
+    ) -> Result<Option<KeyValue>> {
+        let span = WalkRange::new(range).after(after);
+        Ok(self.read(|index, at| index.first_reserved(&span, at))?.map(KeyValue::new))
+    }
 }

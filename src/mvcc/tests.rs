@@ -63,6 +63,38 @@ fn collect_all_garbage(mvcc: &mut Mvcc) {
     }) {}
 }
 
+/// ALM-27
+#[test]
+fn the_search_for_reserved_keys_skips_the_leaves_without_them() {
+    let reserved = |scope: u32| [format!("{scope:06}").as_bytes(), RESERVED_MARKER, b"k"].concat();
+    let mut mvcc = Mvcc::new();
+    let mut txn = mvcc.begin();
+    for number in 0..100_000 {
+        txn.put(format!("{number:06}").as_bytes(), b"", LeaseId::default());
+    }
+    for scope in [7, 30_000, 60_000, 99_999] {
+        txn.put(&reserved(scope), b"", LeaseId::default());
+    }
+    mvcc.begin().delete(&KeyRange::key(reserved(30_000)));
+    mvcc.publish();
+    let pin = mvcc.reader().pin(None).unwrap();
+
+    // The search does not see these changes.
+    mvcc.begin().delete(&KeyRange::key(reserved(60_000)));
+    mvcc.begin().put(&reserved(80_000), b"", LeaseId::default());
+    mvcc.publish();
+
+    let mut found = Vec::<Vec<u8>>::new();
+    while let Some(kv) =
+        pin.first_reserved(&KeyRange::all(), found.last().map(Vec::as_slice)).unwrap()
+    {
+        found.push(kv.key().to_vec());
+    }
+    assert_eq!(found, [7, 60_000, 99_999].map(reserved));
+    let leaves = mvcc.reader().take_examined();
+    assert!(leaves <= 12, "{leaves} leaves");
+}
+
 /// CMP-7: compacts the same history at each of its revisions, and checks which versions are left.
 #[test]
 fn what_survives_a_compaction_in_one_step() {

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use quorate::admin::{Admin, ClientSummary};
+use quorate::admin::{Admin, ClientSummary, OverviewList};
 use quorate::client::{LocalConnector, connect};
 use quorate::inspect::{StateQuery, StateRow};
 use quorate::kv::Put;
@@ -377,6 +377,43 @@ fn a_raft_leader_logs_its_transfers_with_their_reasons() -> Result<()> {
     cluster.wait_until("the transfer", || transfers(&old).concat().contains(&expected));
     cluster.stop(follower).wait()?;
     assert!(transfers(&new).concat().contains("this node is closing"), "{:?}", transfers(&new));
+    Ok(())
+}
+
+/// ALM-27
+#[test]
+fn one_list_equals_that_of_the_whole_overview() -> Result<()> {
+    let (_dir, node) = bootstrapped_node();
+    let lease = node.store().grant(TIMEOUT * 9).wait()?.id;
+    let mut guards = Vec::new();
+    for scope in [&b""[..], b"a/", b"a/b/", b"z", b"\xff\xff"] {
+        let store = node.store().scoped(scope.to_vec());
+        for name in ["first", "second"] {
+            let queue = store.queue(name);
+            queue.pause().wait()?;
+            store
+                .schedules()
+                .declare(Schedule::every(name, TIMEOUT * 999, queue.enqueue("")))
+                .wait()?;
+            register(&store, lease, name, b"value").wait()?;
+            store.put(name, "").wait()?;
+            guards.push(store.lock(name).acquire().wait()?);
+        }
+        store.put(&b"\xffquorate/shards/set/count"[..], "4").wait()?;
+    }
+
+    let restricted = Access::none().queue("second").group("web");
+    for (access, queues) in [(Access::all(), 10), (restricted, 1)] {
+        let admin = admin(&node, access);
+        let whole = admin.overview()?;
+        assert_eq!(whole.queues.len(), queues);
+        assert_eq!(admin.list(OverviewList::Queues)?.queues, whole.queues);
+        assert_eq!(admin.list(OverviewList::Schedules)?.schedules, whole.schedules);
+        assert_eq!(admin.list(OverviewList::Shards)?.shards, whole.shards);
+        let groups = admin.list(OverviewList::Groups)?;
+        assert_eq!(groups.groups, whole.groups);
+        assert!(groups.locks.is_empty() && groups.queues.is_empty() && groups.omitted.is_empty());
+    }
     Ok(())
 }
 

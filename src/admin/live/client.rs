@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::frame::{AdminReply, AdminRequest, DATA_BYTES};
 use super::pipe::{Pipe, PipeSide, pipe};
-use super::{ClientSummary, NodeSummary, Overview};
+use super::{ClientSummary, NodeSummary, Overview, OverviewList};
 use crate::admin::stopped::{Rescue, StateQuery, StateRow};
 use crate::base::format::FormatRange;
 use crate::base::ids::{NodeId, Revision};
@@ -107,6 +107,32 @@ impl Admin {
     pub fn overview(&self) -> Result<Overview> {
         match_reply!(receive(&self.start(&AdminRequest::Overview)?)?, {
             AdminReply::Overview(overview) => Ok(*overview),
+        })
+    }
+
+    /// Like [`overview`](Self::overview), but fills only one list, and examines only its keys.
+    ///
+    /// The node also looks once at each scope that has reserved keys. A node of the first release
+    /// examines all keys, and fills all lists.
+    ///
+    /// ```no_run
+    /// # fn example(admin: quorate::admin::Admin) -> quorate::Result<()> {
+    /// for queue in admin.list(quorate::admin::OverviewList::Queues)?.queues {
+    ///     println!("{} has {} dead jobs", queue.name, queue.dead);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`].
+    pub fn list(&self, list: OverviewList) -> Result<Overview> {
+        match_reply!(self.start(&AdminRequest::List(list))?.receive()?, {
+            AdminReply::Overview(overview) => Ok(*overview),
+            // Every list is valid, so the node does not know the request or the list.
+            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => self.overview(),
+            AdminReply::Failed(error) => Err(error),
         })
     }
 

@@ -14,7 +14,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{ClientSummary, NodeSummary, Overview};
+use super::{ClientSummary, NodeSummary, Overview, OverviewList};
 use crate::admin::stopped::{StateQuery, StateRow};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{NodeId, Revision};
@@ -44,6 +44,8 @@ pub enum AdminRequest {
     Clients,
     /// A member of the first release fails to decode this request, and says so.
     DashboardUrl,
+    /// A member of the first release fails to decode this request too.
+    List(OverviewList),
 }
 
 impl_encode!(enum AdminRequest {
@@ -58,11 +60,15 @@ impl_encode!(enum AdminRequest {
     9: Salvage,
     10: Clients,
     11: DashboardUrl,
+    12: List(list),
 });
 
 impl AdminRequest {
     pub(super) fn needs_administration(&self) -> bool {
-        !matches!(self, Self::Summary | Self::Overview | Self::Query(_) | Self::Clients)
+        !matches!(
+            self,
+            Self::Summary | Self::Overview | Self::List(_) | Self::Query(_) | Self::Clients
+        )
     }
 }
 
@@ -70,7 +76,7 @@ impl AdminRequest {
 impl fmt::Display for AdminRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Summary | Self::Overview | Self::Query(_) | Self::Clients => {
+            Self::Summary | Self::Overview | Self::List(_) | Self::Query(_) | Self::Clients => {
                 f.write_str("inspect the node")
             }
             Self::Backup | Self::Salvage => f.write_str("make a backup"),

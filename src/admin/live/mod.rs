@@ -26,7 +26,7 @@ pub use self::clients::ClientSummary;
 #[cfg(any(test, feature = "internals"))]
 pub use self::frame::AdminRequest;
 pub use self::groups::{GroupMemberSummary, GroupSummary};
-pub use self::overview::{ContenderSummary, LockSummary, Overview, ShardsSummary};
+pub use self::overview::{ContenderSummary, LockSummary, Overview, OverviewList, ShardsSummary};
 use self::overview::{ScanLimits, scan};
 pub use self::queues::{QueueSummary, WorkerSummary};
 use self::server::AdminServer;

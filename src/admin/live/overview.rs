@@ -3,6 +3,9 @@
 //! These objects are stored under reserved keys (`state_machine/reserved.rs`), which can be in any
 //! scope, and there is no list of scopes. A scan therefore first reads the reserved keys outside
 //! any scope, and then all other keys in order. It counts a queue's jobs without reading them.
+//!
+//! A lock with etcd's layout can be anywhere among the ordinary keys. But a scan for only one
+//! [`OverviewList`] needs no ordinary key: the index finds the scopes that have reserved keys.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +23,7 @@ use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::ScheduleSummary;
 use crate::error::Result;
-use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER, RangeSet};
+use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER, RangeSet, reserved_prefix_len};
 use crate::state_machine::queue::MAX_ID_BYTES;
 use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 
@@ -55,6 +58,31 @@ pub struct Overview {
     pub clients: Vec<ClientSummary>,
     /// Descriptions of what was left out of the lists. Empty if the lists are complete.
     pub omitted: Vec<String>,
+}
+
+/// A list of an [`Overview`] that [`Admin::list`](super::Admin::list) can read alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OverviewList {
+    /// [`Overview::queues`].
+    Queues,
+    /// [`Overview::schedules`].
+    Schedules,
+    /// [`Overview::groups`].
+    Groups,
+    /// [`Overview::shards`].
+    Shards,
+}
+
+impl OverviewList {
+    fn kind(self) -> ReservedKind {
+        match self {
+            Self::Queues => ReservedKind::Queue,
+            Self::Schedules => ReservedKind::Schedule,
+            Self::Groups => ReservedKind::Group,
+            Self::Shards => ReservedKind::Shards,
+        }
+    }
 }
 
 /// A lock, a semaphore or an election in an [`Overview`].
@@ -106,6 +134,7 @@ pub struct ShardsSummary {
 }
 
 impl_encode!(struct Overview { node, locks, queues, schedules, groups, shards, clients, omitted });
+impl_encode!(enum OverviewList { 1: Queues, 2: Schedules, 3: Groups, 4: Shards });
 impl_encode!(struct LockSummary { name, kind, holders, waiters });
 impl_encode!(struct ContenderSummary { member, client, lease, token, address, held });
 impl_encode!(struct ShardsSummary { name, count, workers });
@@ -120,13 +149,24 @@ pub(super) struct ScanLimits {
     bytes: usize,
     /// The maximum number of listed members of one group, and of addresses of one client name.
     listed: usize,
+    /// The only list that the scan fills. `None` for all lists.
+    only: Option<OverviewList>,
 }
 
 impl ScanLimits {
     pub(super) const BRIEF: Self =
-        Self { keys: 50_000, skips_below: 40_000, bytes: 8 << 20, listed: 20 };
-    pub(super) const COMPLETE: Self =
-        Self { keys: usize::MAX, skips_below: 0, bytes: usize::MAX, listed: usize::MAX };
+        Self { keys: 50_000, skips_below: 40_000, bytes: 8 << 20, listed: 20, only: None };
+    pub(super) const COMPLETE: Self = Self {
+        keys: usize::MAX,
+        skips_below: 0,
+        bytes: usize::MAX,
+        listed: usize::MAX,
+        only: None,
+    };
+
+    pub(super) fn of_list(list: OverviewList) -> Self {
+        Self { only: Some(list), ..Self::COMPLETE }
+    }
 }
 
 /// Returns the overview of the keys that `store` may read.
@@ -148,7 +188,10 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
     for part in [unscoped, (..RESERVED_MARKER).into(), after] {
         let readable = RangeSet::of(&part).intersection(&view.readable);
         for range in readable.ranges() {
-            scan.read(&range)?;
+            match limits.only {
+                Some(list) => scan.read_kind(&range, list.kind())?,
+                None => scan.read(&range)?,
+            }
         }
     }
 
@@ -170,7 +213,11 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
     let locks = group_locks(&list_locks(contenders, &|entries| monitor.describe_owners(entries)));
     let (schedules, shards) = schedules_and_shards(&others);
     let queues = summarize_queues(monitor, &queues)?;
-    let clients = list_clients(monitor, store, limits.listed);
+    let clients = if limits.only.is_none() {
+        list_clients(monitor, store, limits.listed)
+    } else {
+        Vec::new()
+    };
 
     Ok(Overview { node: summary, locks, queues, schedules, groups, shards, clients, omitted })
 }
@@ -195,6 +242,24 @@ impl KeyScan<'_> {
                 self.give_up_at(&last);
             }
             after = Some(last);
+        }
+        Ok(())
+    }
+
+    /// Reads only the reserved keys of one kind, in each scope of `range`.
+    fn read_kind(&mut self, range: &KeyRange, kind: ReservedKind) -> Result<()> {
+        let mut after = None;
+        while !self.is_exhausted()
+            && let Some(kv) = self.view.pin.first_reserved(range, after.as_deref())?
+        {
+            let marked = &kv.key()[..reserved_prefix_len(kv.key()).expect("the key is reserved")];
+            let scope = &marked[..marked.len() - RESERVED_MARKER.len()];
+            let of_kind = KeyRange::prefix([scope, &kind.prefix()].concat());
+            for part in RangeSet::of(&of_kind).intersection(&RangeSet::of(range)).ranges() {
+                self.read(&part)?;
+            }
+            // The end of this prefix has no marker, so the search may begin after it.
+            after = KeyRange::prefix(marked).end().map(<[u8]>::to_vec);
         }
         Ok(())
     }
@@ -230,7 +295,7 @@ impl KeyScan<'_> {
             if let Some(directory) = FoundGroups::directory_of(kv) {
                 let bytes = self.groups.add(directory, kv, self.limits.listed);
                 self.spend(0, bytes);
-            } else if is_schedule_or_shard(kv) || is_contender(kv) {
+            } else if is_schedule_or_shard(kv) || (self.limits.only.is_none() && is_contender(kv)) {
                 let item =
                     if is_schedule_or_shard(kv) { kv.clone() } else { kv.clone().without_value() };
                 self.spend(0, item.key().len() + item.value_len() + ROW_BYTES);

@@ -143,6 +143,10 @@ impl AdminCall {
                 let overview = scan(&self.monitor, ScanLimits::COMPLETE, &self.restricted);
                 return Ok(AdminReply::Overview(Box::new(overview?)));
             }
+            AdminRequest::List(list) => {
+                let overview = scan(&self.monitor, ScanLimits::of_list(list), &self.restricted);
+                return Ok(AdminReply::Overview(Box::new(overview?)));
+            }
             AdminRequest::Clients => {
                 let clients = list_clients(&self.monitor, &self.restricted, usize::MAX);
                 return Ok(AdminReply::Clients(clients));

@@ -406,6 +406,12 @@ impl Leaf {
         self.selected_slots(span, reserved).filter_map(move |slot| slot.live_at_point(at))
     }
 
+    /// Returns the record of the first reserved key in `span` that is live at `at`.
+    pub(super) fn first_reserved(&self, span: Range<usize>, at: Revision) -> Option<&Record> {
+        let mut reserved = span.filter(|&slot| self.reserved.contains(slot));
+        reserved.find_map(|slot| self.slot(slot).live_at_point(at.into()))
+    }
+
     /// Returns the keys in `span` that have a version at or after `first`. Reads no record.
     pub(in crate::mvcc) fn changed_since(
         &self,

@@ -71,6 +71,12 @@ impl LiveCount {
         })
     }
 
+    /// Returns whether the count shows that no reserved key is live at `at`.
+    pub(in crate::mvcc) fn lacks_reserved_at(&self, at: Revision) -> bool {
+        let LoadedCount { live, last_change } = self.load();
+        last_change <= at.get() && live.reserved == 0
+    }
+
     /// Updates the count for a created or deleted key.
     ///
     /// Only the single writer calls this, so the separate load and store cannot lose an update.

@@ -32,6 +32,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::{RwLock, RwLockUpgradableReadGuard as Upgradable};
 
 use self::leaf::{KeyVersions, Leaf};
+use self::live_count::LiveCount;
 use self::prefetch::{PREFETCH_KEYS, leaves_of};
 use self::tree::{KeyTree, SPARSE_SLOTS, Visitor, Walk, WalkStop};
 use super::history::{MovedRecord, MvccHistory};
@@ -236,6 +237,39 @@ impl KeyIndex {
             if found.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         Ok(found)
+    }
+
+    /// Returns the record of the first reserved key in `span` that is live at `at`.
+    pub(super) fn first_reserved(
+        &self,
+        span: &WalkRange<'_>,
+        at: Revision,
+    ) -> Result<Option<Record>, IndexReplaced> {
+        let mut search = ReservedSearch { at, found: None, leaves: 0 };
+        self.walk(span, at, &mut search)?;
+        #[cfg(test)]
+        self.count_examined(search.leaves);
+        Ok(search.found)
+    }
+}
+
+/// Finds a reserved key. It skips the nodes that have only other keys.
+struct ReservedSearch {
+    at: Revision,
+    found: Option<Record>,
+    /// The number of leaves that the search has read.
+    leaves: usize,
+}
+
+impl Visitor for ReservedSearch {
+    fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()> {
+        self.leaves += 1;
+        self.found = leaf.first_reserved(slots, self.at).cloned();
+        if self.found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn visit_node(&mut self, count: &LiveCount) -> bool {
+        count.lacks_reserved_at(self.at)
     }
 }
 

@@ -67,7 +67,14 @@ fn the_requests_of_an_administrator_match_their_fixture() {
         AdminRequest::Salvage,
         AdminRequest::Clients,
     ];
-    assert_complete_fixture("administrator-requests", &requests, &[AdminRequest::DashboardUrl]);
+    let added = [
+        AdminRequest::DashboardUrl,
+        AdminRequest::List(OverviewList::Queues),
+        AdminRequest::List(OverviewList::Schedules),
+        AdminRequest::List(OverviewList::Groups),
+        AdminRequest::List(OverviewList::Shards),
+    ];
+    assert_complete_fixture("administrator-requests", &requests, &added);
 }
 
 #[test]

@@ -4,10 +4,12 @@ use std::io::{Read, stdin};
 use std::ops::ControlFlow;
 
 use anyhow::Result;
+use quorate::admin::OverviewList;
 use quorate::inspect::{StateQuery, StateRow};
 use quorate::{Bytes, Error, ErrorKind, LeaseId, Revision};
 
 use crate::arguments::{KeySelection, Put, SchedulesCommand};
+use crate::batch::{BATCH_CALLS, run_together};
 use crate::cluster::Cluster;
 use crate::output::Field::Number;
 use crate::output::Output;
@@ -156,7 +158,7 @@ pub(crate) fn schedules(
     out: &mut Output,
 ) -> Result<bool> {
     let Some(SchedulesCommand::Reset { name, scope, empty, .. }) = command else {
-        let overview = crate::commands::overview(cluster, out)?;
+        let overview = crate::commands::overview(cluster, OverviewList::Schedules, out)?;
         out.rows(overview.schedules.iter().map(rows::schedule));
         return Ok(true);
     };
@@ -176,8 +178,10 @@ pub(crate) fn schedules(
     let names = Vec::from_iter(ahead.iter().map(|schedule| Bytes::from(schedule.name.clone())));
     let names = first_names(&names);
     out.confirm(format_args!("reset the schedules {names}, whose early runs will be repeated"))?;
-    for schedule in &ahead {
-        schedules.reset(&schedule.name).timeout(cluster.timeout).wait()?;
+    for batch in ahead.chunks(BATCH_CALLS) {
+        let resets =
+            batch.iter().map(|ahead| schedules.reset(&ahead.name).timeout(cluster.timeout));
+        run_together(resets).into_iter().collect::<Result<(), _>>()?;
     }
     out.rows(ahead.iter().map(|schedule| rows::reset_schedule(&schedule.name)));
     Ok(true)

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use clap::CommandFactory;
-use quorate::admin::Overview;
+use quorate::admin::{Overview, OverviewList};
 use quorate::inspect::{
     InspectOptions, Inspector, LockEntry, StateQuery, StateRow, StoredState, StoredStatus,
 };
@@ -149,11 +149,11 @@ fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
         Command::Clients => return members::clients(&cluster()?, out),
         Command::Dashboard => return dashboard::run(&cluster()?, out),
         Command::Groups => {
-            let groups = overview(&cluster()?, out)?.groups;
+            let groups = overview(&cluster()?, OverviewList::Groups, out)?.groups;
             out.rows(groups.iter().flat_map(rows::group_members));
         }
         Command::Shards => {
-            let sets = overview(&cluster()?, out)?.shards;
+            let sets = overview(&cluster()?, OverviewList::Shards, out)?.shards;
             out.rows(sets.iter().flat_map(rows::shards));
         }
         Command::Completions { shell } => {
@@ -165,8 +165,13 @@ fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
     Ok(true)
 }
 
-pub(crate) fn overview(cluster: &Cluster, out: &mut Output) -> Result<Overview> {
-    let overview = cluster.on_node(out, |_, node| Ok(node.admin.overview()?))?;
+/// Returns an overview that has at least `list`, and warns if the list is incomplete.
+pub(crate) fn overview(
+    cluster: &Cluster,
+    list: OverviewList,
+    out: &mut Output,
+) -> Result<Overview> {
+    let overview = cluster.on_node(out, |_, node| Ok(node.admin.list(list)?))?;
     for omitted in &overview.omitted {
         out.note(format_args!("warning: not searched: {omitted}"));
         out.searched = SearchedKeys::Some;

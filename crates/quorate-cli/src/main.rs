@@ -7,6 +7,7 @@
 
 mod arguments;
 mod backup;
+mod batch;
 mod changes;
 mod cluster;
 mod commands;

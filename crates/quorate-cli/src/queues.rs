@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use quorate::admin::OverviewList;
 use quorate::queue::{JobInfo, JobState, Queue};
 
 use crate::arguments::{JobSelection, QueueName, QueueToChange, QueuesCommand};
+use crate::batch::{BATCH_CALLS, run_together};
 use crate::cluster::Cluster;
 use crate::commands::overview;
 use crate::output::Field::{Flag, Number};
@@ -39,11 +41,11 @@ pub(crate) fn run(
     };
     match command.unwrap_or(&QueuesCommand::Counts) {
         QueuesCommand::Counts => {
-            let queues = overview(cluster, out)?.queues;
+            let queues = overview(cluster, OverviewList::Queues, out)?.queues;
             out.rows(queues.iter().map(rows::queue));
         }
         QueuesCommand::Workers => {
-            let queues = overview(cluster, out)?.queues;
+            let queues = overview(cluster, OverviewList::Queues, out)?.queues;
             out.rows(queues.iter().flat_map(rows::workers));
         }
         QueuesCommand::List { queue, state } => {
@@ -147,30 +149,94 @@ fn change_jobs(
 
     // Hold back an error until the number of changed jobs is printed.
     let mut changed = 0;
-    let result = ids.iter().try_for_each(|id| {
-        let shown = escape(id.as_bytes());
-        let Some(job) = queue.info(id).timeout(timeout).wait()? else {
-            out.note(format_args!("{shown} is not a job of this queue"));
-            return Ok(());
-        };
-        if let Some(wanted) = wanted.filter(|wanted| *wanted != job.state) {
-            let state = job.state.name();
-            out.note(format_args!("{shown} is {state}, and not {}", wanted.name()));
-            return Ok(());
+    let result = ids.chunks(BATCH_CALLS).try_for_each(|batch| {
+        let jobs = find_jobs(queue, batch, wanted, timeout, out)?;
+        let sequences = sequences_of(&jobs, change);
+        let runs = sequences.iter().map(|jobs| change_in_order(queue, change, jobs, timeout));
+        let mut result = anyhow::Ok(());
+        for (job, outcome) in run_together(runs).into_iter().flatten() {
+            match outcome {
+                Ok(true) => changed += 1,
+                Ok(false) => {
+                    let cause = if is_retry { retry_obstacle(job) } else { "has ended already" };
+                    out.note(format_args!("{} {cause}", escape(job.id.as_bytes())));
+                }
+                Err(error) => result = result.and(Err(error.into())),
+            }
         }
-        let change = if is_retry { queue.retry(id) } else { queue.cancel(id) };
-        let has_changed = change.timeout(timeout).wait()?;
-        if has_changed {
-            changed += 1;
-        } else {
-            let cause = if is_retry { retry_obstacle(&job) } else { "has ended already" };
-            out.note(format_args!("{shown} {cause}"));
-        }
-        anyhow::Ok(())
+        result
     });
     out.record(vec![("jobs", Number(changed))]);
     result?;
     Ok(changed == ids.len() as u64)
+}
+
+/// Returns the jobs with these ids that are in the `wanted` state, and notes the other ids.
+fn find_jobs(
+    queue: &Queue,
+    ids: &[String],
+    wanted: Option<JobState>,
+    timeout: Duration,
+    out: &mut Output,
+) -> Result<Vec<JobInfo>> {
+    let infos = run_together(ids.iter().map(|id| queue.info(id).timeout(timeout)));
+    let mut jobs = Vec::new();
+    for (id, info) in ids.iter().zip(infos) {
+        let shown = escape(id.as_bytes());
+        match (info?, wanted) {
+            (None, _) => out.note(format_args!("{shown} is not a job of this queue")),
+            (Some(job), Some(wanted)) if job.state != wanted => {
+                out.note(format_args!(
+                    "{shown} is {}, and not {}",
+                    job.state.name(),
+                    wanted.name()
+                ));
+            }
+            (Some(job), _) => jobs.push(job),
+        }
+    }
+    Ok(jobs)
+}
+
+/// Divides the jobs into sequences that can change concurrently.
+///
+/// Concurrent writes can commit in any order. So the retries of one ordering key share a sequence.
+fn sequences_of(jobs: &[JobInfo], change: JobChange) -> Vec<Vec<&JobInfo>> {
+    let mut sequences = Vec::<Vec<&JobInfo>>::new();
+    for job in jobs {
+        let needs_order = change == JobChange::Retry && job.ordering_key.is_some();
+        match sequences
+            .iter_mut()
+            .find(|jobs| needs_order && jobs[0].ordering_key == job.ordering_key)
+        {
+            Some(sequence) => sequence.push(job),
+            None => sequences.push(vec![job]),
+        }
+    }
+    sequences
+}
+
+/// Changes one job after the other, up to the first error. Returns whether each one has changed.
+async fn change_in_order<'a>(
+    queue: &Queue,
+    change: JobChange,
+    jobs: &[&'a JobInfo],
+    timeout: Duration,
+) -> Vec<(&'a JobInfo, quorate::Result<bool>)> {
+    let mut outcomes = Vec::new();
+    for job in jobs {
+        let call = match change {
+            JobChange::Retry => queue.retry(&job.id),
+            JobChange::Cancel => queue.cancel(&job.id),
+        };
+        let outcome = call.timeout(timeout).await;
+        let has_failed = outcome.is_err();
+        outcomes.push((*job, outcome));
+        if has_failed {
+            break;
+        }
+    }
+    outcomes
 }
 
 /// Explains why a retry has not changed a job. The text follows the id of the job.
@@ -197,12 +263,8 @@ fn for_each_job(
     mut visit: impl FnMut(&JobInfo) -> bool,
 ) -> Result<()> {
     let mut page = queue.list(state).limit(PAGE_JOBS).timeout(timeout).wait()?;
-    while let Some(last) = page.last() {
-        for job in &page {
-            if !visit(job) {
-                return Ok(());
-            }
-        }
+    while page.iter().all(&mut visit) && page.len() == PAGE_JOBS {
+        let last = &page[PAGE_JOBS - 1];
         page = queue.list(state).limit(PAGE_JOBS).after(&last.id).timeout(timeout).wait()?;
     }
     Ok(())

@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use std::{env, fs};
 
+use quorate::queue::JobState;
 use quorate::schedule::Schedule;
 use quorate::{Access, Bytes, Config, Inbox, Lane, Node, NodeId, Peer, Store, Transport};
 use quorate_tcp::internals::{
@@ -236,6 +237,7 @@ fn an_operator_bootstraps_inspects_manages_and_restores_a_cluster() {
     keys_are_written_and_watched(&cluster);
     groups_and_clients_are_listed(&cluster);
     jobs_are_handled_in_every_state(&cluster);
+    many_jobs_are_retried_in_the_order_of_their_key(&cluster);
     locks_and_jobs_are_found_and_freed(&cluster);
     cursors_in_the_future_are_reset(&cluster);
 
@@ -380,6 +382,30 @@ fn jobs_are_handled_in_every_state(cluster: &Deployment) {
     handle.stop();
     thread.join().unwrap().unwrap();
     cluster.wait_for("queues --json", "sync", 0);
+}
+
+/// The jobs fill more than one batch of calls.
+fn many_jobs_are_retried_in_the_order_of_their_key(cluster: &Deployment) {
+    let store = cluster.worker();
+    let session = store.session(MINUTE * 9).wait().unwrap();
+    let jobs = store.queue("bulk");
+    let claim = || jobs.claim().session(&session).wait().unwrap();
+    let ordered = Vec::from_iter((0..5).map(|number| format!("ordered-{number}")));
+    for id in &ordered {
+        jobs.enqueue("").id(id).ordering_key("key").wait().unwrap();
+        claim().reject("no").wait().unwrap();
+    }
+    for _ in 0..3 {
+        store.txn().then(Vec::from_iter((0..100).map(|_| jobs.enqueue("")))).wait().unwrap();
+    }
+
+    cluster.check("queues retry bulk --all --json", 0, r#""jobs":5"#);
+    for id in &ordered {
+        assert_eq!(jobs.info(id).wait().unwrap().unwrap().state, JobState::Ready);
+        assert!(jobs.cancel(id).wait().unwrap());
+    }
+    cluster.check("queues cancel bulk --all --state ready --yes --json", 0, r#""jobs":300"#);
+    assert!(jobs.counts().wait().unwrap().is_empty());
 }
 
 fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {

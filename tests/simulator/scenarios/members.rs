@@ -10,6 +10,7 @@ mod divergence;
 mod healing;
 mod history;
 mod known_bugs;
+mod loop_costs;
 mod only_copies;
 mod priorities;
 mod round_trips;

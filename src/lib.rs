@@ -478,6 +478,7 @@ pub mod lease {
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub mod lock {
+    pub use crate::api::LockRead;
     pub use crate::coordination::{
         Acquire, Contender, Contenders, LeasedKey, Lock, LockGuard, Release, RwLock, Semaphore,
     };

@@ -114,8 +114,9 @@ pub(crate) use turns::{
     CreatedEntry, EntryWrite, check_not_own_lock, member_checks_tries, read_turn, turn_query,
     wait_for_own_releases, wait_for_turn,
 };
-pub(crate) use txn::GrantReads;
+pub use txn::LockRead;
 pub use txn::{Compare, IntoOperand, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
+pub(crate) use txn::{GrantReads, TakeResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
     Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,

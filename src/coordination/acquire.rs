@@ -4,14 +4,18 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+
 use super::guard::LockGuard;
 use super::session_source::{SessionKind, SessionOptions, SessionSource, repeat_after_timeout};
 use super::wait_queue::{ContenderQuery, Entered, LockRule};
 use crate::api::call::{Call, CallContext, LazyCall, REMOVE_TIMEOUT, impl_call};
-use crate::api::{GrantReads, IntoOps, Op, Session, SessionRef, TxnResponse};
+use crate::api::{
+    GrantReads, LockRead, Op, Session, SessionRef, TakeResponse, TxnCommandResponse, TxnResponse,
+};
 use crate::base::lock_record::LockEvent;
 use crate::base::time::Instant;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// A request for a lock, a permit, a leadership or a place in a double barrier.
 ///
@@ -80,83 +84,114 @@ struct AcquireRequest {
     session: SessionOptions,
     /// The lock or the semaphore. `None` for other guards, whose requests carry no reads.
     lock: Option<(Result<LockRule>, ContenderQuery)>,
-    reads: Vec<Op>,
 }
 
-/// What the request for a lock returns: a guard, and perhaps the results of reads.
-trait Grant: Sized + Send + 'static {
-    /// The reads of the request.
-    type Reads: Send + Sync;
+/// The reads of a request, or `()` if it has none.
+trait Reads: Send + 'static {
+    /// A guard, and the results of any reads.
+    type Granted: Send + 'static;
+    type Checked: Send + Sync;
 
-    /// Checks `ops`, and lets the entries of `rule` carry them.
-    fn prepare(rule: LockRule, ops: Vec<Op>) -> Result<(LockRule, Self::Reads)>;
+    /// Checks the reads, and lets the entries of `rule` carry them.
+    fn check(self, rule: LockRule) -> Result<(LockRule, Self::Checked)>;
 
     fn complete(
-        entered: Entered,
-        reads: &Self::Reads,
+        checked: &Self::Checked,
+        holder: Entered,
         context: &CallContext,
-    ) -> impl Future<Output = Result<Self>> + Send;
+    ) -> impl Future<Output = Result<Self::Granted>> + Send;
 }
 
-impl Grant for LockGuard {
-    type Reads = ();
+impl Reads for () {
+    type Granted = LockGuard;
+    type Checked = ();
 
-    fn prepare(rule: LockRule, _: Vec<Op>) -> Result<(LockRule, ())> {
+    fn check(self, rule: LockRule) -> Result<(LockRule, ())> {
         Ok((rule, ()))
     }
 
-    fn complete(entered: Entered, (): &(), _: &CallContext) -> impl Future<Output = Result<Self>> {
-        std::future::ready(Ok(entered.guard))
+    fn complete(
+        (): &(),
+        holder: Entered,
+        _: &CallContext,
+    ) -> impl Future<Output = Result<LockGuard>> {
+        std::future::ready(Ok(holder.guard))
     }
 }
 
-impl Grant for (LockGuard, TxnResponse) {
-    type Reads = Arc<GrantReads>;
+struct SplitReads<T> {
+    ops: Vec<Op>,
+    take: TakeResponse<T>,
+}
 
-    fn prepare(rule: LockRule, ops: Vec<Op>) -> Result<(LockRule, Self::Reads)> {
-        let reads = Arc::new(GrantReads::new(&rule.entry.queue.store, ops)?);
-        Ok((rule.with_reads(Arc::clone(&reads)), reads))
+impl<T> SplitReads<T> {
+    fn new(reads: impl LockRead<Response = T>) -> Self {
+        let mut ops = Vec::new();
+        let take = reads.split(&mut ops);
+        Self { ops, take }
+    }
+}
+
+impl<T: Send + 'static> Reads for SplitReads<T> {
+    type Granted = (LockGuard, T);
+    type Checked = (Arc<GrantReads>, TakeResponse<T>);
+
+    fn check(self, rule: LockRule) -> Result<(LockRule, Self::Checked)> {
+        let reads = Arc::new(GrantReads::new(&rule.entry.queue.store, self.ops)?);
+        Ok((rule.with_reads(Arc::clone(&reads)), (reads, self.take)))
     }
 
     async fn complete(
-        entered: Entered,
-        reads: &Self::Reads,
+        (reads, take): &Self::Checked,
+        Entered { guard, reads: carried, .. }: Entered,
         context: &CallContext,
-    ) -> Result<Self> {
-        let Entered { guard, reads: carried, .. } = entered;
-        // Carried reads can fail because of a compaction, which the later ones survive.
-        if let Some(carried) = carried
-            && let Ok(response) = reads.convert(carried).await
-        {
-            return Ok((guard, response));
-        }
-        match repeat_after_timeout(|| reads.run(context)).await {
+    ) -> Result<Self::Granted> {
+        let response = read_at_grant(reads, carried, context).await;
+        match response.and_then(|response| take(&mut response.responses.into_iter())) {
             // The reads may have seen the writes of the next holder.
             Ok(_) if guard.is_lost() => Err(guard.entry().lost_error()),
-            Ok(response) => Ok((guard, response)),
+            Ok(results) => Ok((guard, results)),
             Err(error) => {
                 // If this fails, the node deletes the entry in the background.
                 let _ = Box::pin(guard.leave(context)).await;
-                Err(Error::without_effect(error))
+                Err(error.without_effect())
             }
         }
     }
 }
 
+/// Returns the results that the entry has `carried`, or runs the reads now.
+fn read_at_grant<'a>(
+    reads: &'a GrantReads,
+    carried: Option<TxnCommandResponse>,
+    context: &'a CallContext,
+) -> BoxFuture<'a, Result<TxnResponse>> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        // Carried reads can fail because of a compaction, which later ones survive.
+        if let Some(carried) = carried
+            && let Ok(response) = reads.convert(carried).await
+        {
+            return Ok(response);
+        }
+        repeat_after_timeout(|| reads.run(context)).await
+    })
+}
+
 impl AcquireRequest {
     /// Creates the call that waits for its turn.
-    fn waiting<G: Grant>(self) -> Call<G> {
-        let Self { session, lock, reads } = self;
+    fn waiting<R: Reads>(self, reads: R) -> Call<R::Granted> {
+        let Self { session, lock } = self;
         let (rule, contenders) = lock.expect("only the request for a lock makes this call");
         let own_lease = session.own_lease();
         let call = Call::new(contenders.store(), async move |context| {
-            let (rule, reads) = &G::prepare(rule?, reads)?;
+            let (rule, reads) = &reads.check(rule?)?;
             let started_at = context.store.now();
             let sessions = SessionSource::new(&context.store, SessionKind::Shared, session)?;
             let context = &context.for_retries();
             let attempt = |session_ref: SessionRef, entered| async move {
                 let entered = rule.acquire(&session_ref, entered, context).await?;
-                G::complete(hand_over(entered, started_at).await?, reads, context).await
+                R::complete(reads, hand_over(entered, started_at).await?, context).await
             };
             sessions.wait_in_queue(context, Some(&rule.entry), attempt).await
         });
@@ -170,11 +205,11 @@ impl AcquireRequest {
     }
 
     /// Creates the call that acquires a lock only if it need not wait.
-    fn trying<G: Grant>(self) -> Call<Option<G>> {
-        let Self { session, lock, reads } = self;
+    fn trying<R: Reads>(self, reads: R) -> Call<Option<R::Granted>> {
+        let Self { session, lock } = self;
         let (rule, contenders) = lock.expect("only the request for a lock makes this call");
         let call = Call::new(contenders.store(), async move |context| {
-            let (rule, reads) = &G::prepare(rule?, reads)?;
+            let (rule, reads) = &reads.check(rule?)?;
             let context = &context;
             let started_at = context.store.now();
             let sessions = &SessionSource::new(&context.store, SessionKind::Shared, session)?;
@@ -182,7 +217,7 @@ impl AcquireRequest {
                 let Some(entered) = rule.try_acquire(&session_ref, context).await? else {
                     return Ok(None);
                 };
-                G::complete(hand_over(entered, started_at).await?, reads, context).await.map(Some)
+                R::complete(reads, hand_over(entered, started_at).await?, context).await.map(Some)
             };
             let looks_free = || rule.looks_free(context, || sessions.is_open(&context.store));
             sessions.try_now(context, looks_free, attempt).await
@@ -202,33 +237,31 @@ impl Acquire {
     pub(super) fn waiting(rule: Result<LockRule>, contenders: ContenderQuery) -> Self {
         let request =
             AcquireRequest { lock: Some((rule, contenders)), ..AcquireRequest::default() };
-        Self { call: LazyCall::new(request, AcquireRequest::waiting) }
+        Self { call: LazyCall::new(request, |request| request.waiting(())) }
     }
 
     /// Adds reads that run at the grant. The request then returns the guard and their results.
     ///
     /// The reads see one state of the store, which has all writes of the earlier holders. They are
     /// linearizable, but need no round trip of their own. Only a client that has waited for the
-    /// lock needs one, to its member. Pass several reads as a tuple or a list, as for
-    /// [`Txn::then`](crate::txn::Txn::then).
+    /// lock needs one, to its member. Pass several reads as a tuple or a `Vec`: see [`LockRead`].
     ///
-    /// The request fails with [`is_invalid`](Error::is_invalid) if an operation is not a get or a
-    /// range, or if the request was polled before. It also has the errors of the reads. If one of
-    /// them fails, the lock is released.
+    /// The request also has the errors of the reads, and then releases the lock. It fails with
+    /// [`is_invalid`](crate::Error::is_invalid) if it was polled before this call.
     ///
     /// ```
     /// # futures_executor::block_on(async {
     /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// store.put("shoes", "41").await?;
     ///
-    /// let (guard, read) = store.lock("stock").acquire().then(store.get("shoes")).await?;
-    /// assert_eq!(read.get(0)?.kv.as_ref().unwrap().value(), b"41");
+    /// let (guard, shoes) = store.lock("stock").acquire().then(store.get("shoes")).await?;
+    /// assert_eq!(shoes.kv.unwrap().value(), b"41");
     /// guard.release().then(store.put("shoes", "40")).await?;
     /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
-    pub fn then<Shape>(mut self, reads: impl IntoOps<Shape>) -> Acquire<(LockGuard, TxnResponse)> {
-        self.call.change_options(|request| reads.append_to(&mut request.reads));
-        Acquire { call: self.call.remake(AcquireRequest::waiting) }
+    pub fn then<R: LockRead>(self, reads: R) -> Acquire<(LockGuard, R::Response)> {
+        let reads = SplitReads::new(reads);
+        Acquire { call: self.call.remake(|request| request.waiting(reads)) }
     }
 }
 
@@ -237,16 +270,13 @@ impl Acquire<Option<LockGuard>> {
     pub(super) fn trying(rule: Result<LockRule>, contenders: ContenderQuery) -> Self {
         let request =
             AcquireRequest { lock: Some((rule, contenders)), ..AcquireRequest::default() };
-        Self { call: LazyCall::new(request, AcquireRequest::trying) }
+        Self { call: LazyCall::new(request, |request| request.trying(())) }
     }
 
     /// Adds reads that run if the lock is granted, as for a request that waits.
-    pub fn then<Shape>(
-        mut self,
-        reads: impl IntoOps<Shape>,
-    ) -> Acquire<Option<(LockGuard, TxnResponse)>> {
-        self.call.change_options(|request| reads.append_to(&mut request.reads));
-        Acquire { call: self.call.remake(AcquireRequest::trying) }
+    pub fn then<R: LockRead>(self, reads: R) -> Acquire<Option<(LockGuard, R::Response)>> {
+        let reads = SplitReads::new(reads);
+        Acquire { call: self.call.remake(|request| request.trying(reads)) }
     }
 }
 

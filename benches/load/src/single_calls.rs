@@ -173,8 +173,9 @@ async fn acquire(store: Store) -> quorate::Result<LockGuard> {
 }
 
 async fn next_invoice(store: Store) -> quorate::Result<()> {
-    let guard = acquire(store.clone()).await?;
-    let number = decode(store.get(CUSTOMER).await?.kv.as_ref().map(KeyValue::value)) + 1;
+    let acquire = store.lock(CUSTOMER).acquire().timeout(ACQUIRE_TIMEOUT);
+    let (guard, last) = acquire.then(store.get(CUSTOMER)).await?;
+    let number = decode(last.kv.as_ref().map(KeyValue::value)) + 1;
     guard.release().then(Op::put(CUSTOMER, number.to_be_bytes().to_vec())).await?;
     Ok(())
 }

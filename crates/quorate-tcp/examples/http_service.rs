@@ -95,8 +95,9 @@ async fn next_invoice(
 ) -> Result<String, HttpError> {
     let name = format!("customer/{id}");
     let counters = store.typed::<u64>();
-    let guard = store.lock(&name).acquire().timeout(TIMEOUT).await?;
-    let number = counters.get(&name).await?.map_or(0, |last| last.value) + 1;
+    let acquire = store.lock(&name).acquire().timeout(TIMEOUT);
+    let (guard, last) = acquire.then(counters.get(&name)).await?;
+    let number = last.map_or(0, |last| last.value) + 1;
     guard.release().then(counters.put(&name, number)).await?;
     Ok(number.to_string())
 }

@@ -38,7 +38,10 @@ impl<O, T> LazyCall<O, T> {
 
     /// Returns a call with the same options and timeout, which `make` creates. If this call has
     /// started, it is dropped, and the new call fails.
-    pub(crate) fn remake<U>(self, make: fn(O) -> Call<U>) -> LazyCall<O, U>
+    pub(crate) fn remake<U>(
+        self,
+        make: impl FnOnce(O) -> Call<U> + Send + 'static,
+    ) -> LazyCall<O, U>
     where
         O: 'static,
         U: 'static,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::api::{CacheBuilder, Get, ListAndWatch, Op, RangeRead};
+use crate::api::{CacheBuilder, Get, ListAndWatch, LockRead, Op, RangeRead, TakeResponse};
 use crate::base::ids::Revision;
 use crate::error::Result;
 use crate::mvcc::{Order, SortBy};
@@ -128,6 +128,20 @@ impl<R: Future + Unpin, V> Future for TypedRead<R, V> {
 impl<R: Future + Into<Self>, V> From<TypedRead<R, V>> for Op {
     fn from(typed: TypedRead<R, V>) -> Self {
         typed.read.into()
+    }
+}
+
+impl<R, V> LockRead for TypedRead<R, V>
+where
+    R: LockRead + Future<Output = Result<R::Response>>,
+    V: Send + 'static,
+{
+    type Response = V;
+
+    fn split(self, ops: &mut Vec<Op>) -> TakeResponse<V> {
+        let Self { read, decode } = self;
+        let take = read.split(ops);
+        Box::new(move |responses| decode(take(responses)))
     }
 }
 

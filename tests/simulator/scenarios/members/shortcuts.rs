@@ -29,7 +29,7 @@ fn keys(scenario: &MemberScenario) -> u64 {
     all.count_only().wait().unwrap().count
 }
 
-/// REC-130
+/// REC-105
 #[test]
 fn the_reads_of_a_waiter_see_the_release_of_the_last_holder() {
     let scenario = MemberScenario::in_zones(3, "");
@@ -42,12 +42,12 @@ fn the_reads_of_a_waiter_see_the_release_of_the_last_holder() {
             clock.sleep(ELECTION / 2).await;
             guard.release().then(Op::put("k", "new")).await.unwrap();
         };
-        let acquire = store.lock("l").acquire().then((store.get("k"), Op::range("a".."z")));
+        let acquire = store.lock("l").acquire().then((store.get("k"), store.range("a".."z")));
         let (acquired, ()) = scenario.block_on(join(acquire, release)).unwrap();
-        let (guard, read) = acquired.unwrap();
-        assert_eq!(read.get(0).unwrap().kv.as_ref().unwrap().value(), b"new");
-        assert_eq!(read.range(1).unwrap().kvs[0].value(), b"new");
-        assert!(other.lock("l").try_acquire().then(Op::get("k")).wait().unwrap().is_none());
+        let (guard, (get, range)) = acquired.unwrap();
+        assert_eq!(get.kv.unwrap().value(), b"new");
+        assert_eq!(range.kvs[0].value(), b"new");
+        assert!(other.lock("l").try_acquire().then(other.get("k")).wait().unwrap().is_none());
         guard.release().wait().unwrap();
 
         let scoped = store.scoped("scope/");
@@ -55,18 +55,18 @@ fn the_reads_of_a_waiter_see_the_release_of_the_last_holder() {
         let outer = scoped.lock("outer").acquire().wait().unwrap();
         let inner = outer.store().lock("l").try_acquire().then(outer.store().get("k"));
         let (_guard, read) = inner.wait().unwrap().unwrap();
-        let kv = read.get(0).unwrap().kv.clone().unwrap();
-        assert_eq!((kv.key(), kv.value(), read.responses.len()), (&b"k"[..], &b"scoped"[..], 1));
+        let kv = read.kv.unwrap();
+        assert_eq!((kv.key(), kv.value()), (&b"k"[..], &b"scoped"[..]));
     }
 }
 
-/// REC-130
+/// REC-105
 #[test]
 fn a_read_that_fails_at_the_grant_leaves_the_lock_free() {
     let scenario = MemberScenario::in_zones(3, "");
     let other = scenario.store("c").unwrap();
     for store in callers(&scenario) {
-        let error = store.lock("l").acquire().then(store.put("k", "v")).wait().unwrap_err();
+        let error = store.lock("l").acquire().then(store.get("")).wait().unwrap_err();
         assert!(error.is_invalid(), "{error}");
         let future = store.get("k").at(Revision::new(1 << 40));
         let error = store.lock("l").acquire().then(future).wait().unwrap_err();
@@ -134,7 +134,7 @@ fn a_try_that_is_sent_again_does_not_find_its_own_entry() {
     }
 }
 
-/// REC-131
+/// REC-106
 #[test]
 fn a_first_entry_whose_call_is_dropped_leaves_no_key() {
     let scenario = MemberScenario::in_zones(3, "");
@@ -150,7 +150,7 @@ fn a_first_entry_whose_call_is_dropped_leaves_no_key() {
     }
 }
 
-/// REC-131
+/// REC-106
 #[test]
 fn a_first_entry_whose_caller_hangs_expires() {
     let scenario = MemberScenario::in_zones(3, "");
@@ -171,7 +171,7 @@ fn a_first_entry_whose_caller_hangs_expires() {
     }
 }
 
-/// REC-131
+/// REC-106
 #[test]
 fn a_client_that_closes_during_its_first_entry_leaves_no_key() {
     let scenario = MemberScenario::in_zones(3, "");
@@ -194,7 +194,7 @@ fn a_client_that_may_not_choose_the_id_of_a_lease_campaigns_without_a_failed_wri
     assert!(scenario.clock().now() - began < ONE_WAY * 9);
 }
 
-/// CLI-60
+/// SEL-41
 #[test]
 fn the_first_write_of_a_client_is_applied_once_across_a_broken_connection() {
     let scenario = MemberScenario::in_zones(3, "");
@@ -217,7 +217,7 @@ fn the_first_write_of_a_client_is_applied_once_across_a_broken_connection() {
     scenario.settle().unwrap();
 }
 
-/// CLI-60
+/// SEL-41
 #[test]
 fn an_evicted_first_origin_is_not_opened_again() {
     let scenario =

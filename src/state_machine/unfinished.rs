@@ -22,6 +22,8 @@
 //! - Other changes are *postponed*: they have no effect, and the members that proposed them propose
 //!   them again after the command.
 //! - Expired leases are deleted after the command.
+//! - The leader proposes steps ahead (`cluster/replication/step_window.rs`). A step that finds no
+//!   unfinished command has no effect.
 //!
 //! Each entry has the same effect on all members, so the progress of the command is part of the
 //! replicated state. A state snapshot contains the store before the command, and a

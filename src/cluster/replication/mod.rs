@@ -64,6 +64,7 @@ mod serving_state;
 mod settings;
 pub mod snapshots;
 pub(super) mod state_checks;
+mod step_window;
 mod sync_timer;
 mod value_reads;
 mod wall_time;

@@ -447,7 +447,8 @@ impl RaftReplica {
             }
 
             serving.leases.maintain(&mut serving.cx, &mut serving.writes);
-            WriteHandler::new(serving, self).continue_command();
+            let is_idle = self.apply_queue.is_empty();
+            WriteHandler::new(serving, self).continue_command(is_idle);
             let has_wait_ended = serving.disk.update_shortage(&serving.cx);
             if has_wait_ended {
                 WriteHandler::new(serving, self).resume_after_shortage();

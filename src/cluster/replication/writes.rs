@@ -16,6 +16,7 @@ use super::ServingState;
 use super::context::Context;
 use super::disk::{DiskRoom, DiskState};
 use super::lease_clock::LeaseTicker;
+use super::step_window::StepWindow;
 use super::value_reads::ValueHandler;
 use crate::base::entry::Entry;
 use crate::base::ids::{Index, Term};
@@ -144,19 +145,9 @@ pub fn return_claimed_jobs(
 #[derive(Debug, Default)]
 pub struct Proposals {
     pub forwarded: ForwardedWrites,
-    /// The last step that this leader has proposed for a command that takes several log entries. It
-    /// prevents proposing the same step twice.
-    continued: Option<CommandStep>,
+    steps: StepWindow,
     /// The term and the index of the last entry in which this member has stated the wall time.
     stated_time: (Term, Index),
-}
-
-/// Identifies one step of a command that takes several log entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct CommandStep {
-    term: Term,
-    /// The index of the entry before the step.
-    after: Index,
 }
 
 /// The writes that other members forwarded to this leader, for the next proposal.
@@ -247,17 +238,25 @@ impl<'a> WriteHandler<'a> {
         }
     }
 
-    /// Proposes the next step of a command that takes several log entries, if this member leads.
-    pub fn continue_command(&mut self) {
-        let Some(after) = self.machine.unfinished_since() else { return };
-        let step = CommandStep { term: self.cx.role.term, after };
-        if self.proposals.continued == Some(step) || !self.cx.is_leader() {
+    /// Proposes the next steps of a command that takes several log entries, if this member leads.
+    ///
+    /// `is_idle` says that no committed entry waits to be applied.
+    pub fn continue_command(&mut self, is_idle: bool) {
+        let steps = &mut self.proposals.steps;
+        if !self.machine.has_unfinished_command() || !self.cx.is_leader() {
+            steps.reset();
             return;
         }
+        let count =
+            steps.take_due(self.cx.now, self.cx.role.term, self.machine.applied().0, is_idle);
+        if count == 0 {
+            return;
+        }
+        let after = self.consensus.last_index();
         let payload = self.cx.encode_once(&Command::Continue);
-        // If the log rejects the entry, the next tick tries again.
-        if self.consensus.propose(vec![payload]).is_ok() {
-            self.proposals.continued = Some(step);
+        // If the log rejects the entries, the next tick tries again.
+        if self.consensus.propose(vec![payload; count]).is_ok() {
+            steps.on_proposed(self.cx.now, after, count);
         }
     }
 

@@ -17,6 +17,7 @@ mod round_trips;
 mod search;
 mod shortcuts;
 mod snapshots;
+mod stalls;
 mod standbys;
 mod strangers;
 mod upgrades;

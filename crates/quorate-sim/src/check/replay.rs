@@ -252,7 +252,8 @@ impl Replay {
             return Ok(());
         };
         self.announced.on_applied(machine, format, origin.node, &command, &applied.response)?;
-        if !matches!(
+        let is_needless_step = command == Command::Continue && !was_unfinished;
+        if !is_needless_step && !matches!(
             command,
             Command::Tick { .. }
                 | Command::WallTime { .. }

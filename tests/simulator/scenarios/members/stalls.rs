@@ -1,0 +1,82 @@
+//! The time for which large work delays the calls of others.
+//!
+//! Applying an entry takes no simulated time, so these times come only from the commits. Most tests
+//! lower the changes of one entry, and the number of keys with them.
+
+use std::time::Duration;
+
+use futures_util::future::join;
+
+use super::{ELECTION, MemberScenario};
+use quorate::{KeyRange, Op};
+use quorate_sim::{Builder, Faults, Seed};
+
+const ONE_WAY: Duration = Duration::from_millis(10);
+const SYNC: Duration = Duration::from_millis(10);
+
+/// A round trip and a sync. A simulated sync takes up to 0.3 ms more than `SYNC`.
+const COMMIT: Duration = Duration::from_micros(30_300);
+
+fn prefix() -> KeyRange {
+    KeyRange::prefix("k/")
+}
+
+impl MemberScenario {
+    /// Creates a cluster that `a` leads, with `keys` keys in the prefix.
+    fn with_keys(builder: Builder, keys: usize) -> Self {
+        let scenario = Self::build(builder, |config| config);
+        scenario.lead("a");
+        let puts = Vec::from_iter((0..keys).map(|key| Op::put(format!("k/{key:05}"), "")));
+        for puts in puts.chunks(100) {
+            scenario.store("a").unwrap().txn().then(puts.to_vec()).wait().unwrap();
+        }
+        scenario
+    }
+
+    /// Gives messages and syncs their fixed times.
+    fn delay_commits(&self) {
+        self.inject_faults(Faults::none().delay(ONE_WAY..ONE_WAY));
+        for name in self.names() {
+            self.with_machine(&name, |node| node.disk_delay = SYNC).unwrap();
+        }
+        self.advance(ELECTION);
+    }
+
+    /// Runs `work` while another caller puts a key again and again. Returns its slowest put.
+    fn slowest_put_during(&self, work: impl Future<Output = ()> + Send + 'static) -> Duration {
+        let (running, ended) = std::sync::mpsc::channel::<()>();
+        let work = async move {
+            work.await;
+            drop(running);
+        };
+        let clock = self.clock();
+        let store = self.store("b").unwrap();
+        let bystander = async move {
+            let mut slowest = Duration::ZERO;
+            while ended.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+                let began = clock.now();
+                store.put("bystander", "").await.unwrap();
+                slowest = slowest.max(clock.now() - began);
+            }
+            slowest
+        };
+        self.block_on(join(work, bystander)).unwrap().1
+    }
+}
+
+fn small_steps() -> Builder {
+    Builder::new(Seed::new(7)).max_changes(10)
+}
+
+/// SEL-14: the deletion has as many steps as one of 300,000 keys.
+#[test]
+fn a_large_delete_stalls_a_put_for_a_quarter_of_a_commit_for_each_step() {
+    let scenario = MemberScenario::with_keys(small_steps(), 600);
+    scenario.delay_commits();
+    let delete = scenario.store("a").unwrap().delete(prefix());
+    let slowest =
+        scenario.slowest_put_during(async move { assert_eq!(delete.await.unwrap().deleted, 600) });
+    println!("a put waits {slowest:?} for a deletion in 61 steps");
+    // With one step in flight, the put would take its own two commits and those of 60 steps.
+    assert!(slowest > COMMIT * 4 && slowest <= COMMIT * 62 / 4, "{slowest:?}");
+}

@@ -100,6 +100,7 @@
 //!   [`Put::if_absent`](kv::Put::if_absent)
 //! - Delete a key or a range: [`Store::delete`]; also return the values:
 //!   [`Delete::prev_values`](kv::Delete::prev_values)
+//! - Delete a large range while other writes continue: [`Delete::in_parts`](kv::Delete::in_parts)
 //! - Compare and write atomically: [`Store::txn`], [`Compare`], [`Op`]
 //! - Read, compute and write atomically, with retries after conflicts: [`Store::transact`]
 //! - Find out how large a write or a transaction may be: [`Store::limits`]

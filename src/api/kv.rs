@@ -1,5 +1,6 @@
 //! Puts and deletions.
 
+mod parts;
 #[cfg(test)]
 mod tests;
 
@@ -364,24 +365,7 @@ impl ExpiringPut {
 /// them and for the delete. The same applies to a transaction with that many changes, and to the
 /// end of a lease with that many keys. The next such request waits as long again, up to 3 s.
 ///
-/// If the keys need not disappear at the same revision, delete them in parts. Other writes then
-/// wait only for one part:
-///
-/// ```
-/// # futures_executor::block_on(async {
-/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
-/// store.put("jobs/7", "sweep").await?;
-///
-/// let mut next = b"jobs/".to_vec();
-/// loop {
-///     let part = store.range(next..b"jobs0".to_vec()).limit(1000).keys_only().await?;
-///     let Some(last) = part.kvs.last() else { break };
-///     next = [last.key(), b"\0"].concat();
-///     store.delete(b"jobs/".to_vec()..next.clone()).await?;
-/// }
-/// assert_eq!(store.range("jobs/".."jobs0").await?.count, 0);
-/// # Ok::<(), quorate::Error>(()) }).unwrap();
-/// ```
+/// If the keys need not disappear at the same revision, delete them [in parts](Self::in_parts).
 ///
 /// # Errors
 ///

@@ -143,6 +143,9 @@ pub(crate) enum Command {
     #[command(group = ArgGroup::new("keys")
         .args(["key", "prefix", "start", "end"]).multiple(true).required(true))]
     Delete {
+        /// Deletes 2,500 keys at a time, so that other writes continue; this is not atomic
+        #[arg(long)]
+        in_parts: bool,
         #[command(flatten)]
         empty: AllowEmpty,
         #[command(flatten)]

@@ -54,6 +54,7 @@ pub(crate) fn put(
 pub(crate) fn delete(
     cluster: &Cluster,
     keys: &KeySelection,
+    in_parts: bool,
     decoder: Decoder,
     out: &mut Output,
 ) -> Result<bool> {
@@ -78,7 +79,8 @@ pub(crate) fn delete(
         Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
         _ => out.confirm(format_args!("delete {range:?}"))?,
     }
-    let done = store.delete(range).timeout(cluster.timeout).wait()?;
+    let delete = store.delete(range).timeout(cluster.timeout);
+    let done = if in_parts { delete.in_parts().wait() } else { delete.wait() }?;
     let revision = Number(done.header.revision.get());
     out.record(vec![("deleted", Number(done.deleted)), ("revision", revision)]);
     Ok(done.deleted > 0)

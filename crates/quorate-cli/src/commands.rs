@@ -130,7 +130,9 @@ fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
         Command::Backup { state, output } => backup::run(state, output, cluster, out)?,
         Command::Credentials(arguments) => credentials::run(arguments, out)?,
         Command::Put(arguments) => changes::put(&cluster()?, arguments, decoder, out)?,
-        Command::Delete { keys, .. } => return changes::delete(&cluster()?, keys, decoder, out),
+        Command::Delete { keys, in_parts, .. } => {
+            return changes::delete(&cluster()?, keys, *in_parts, decoder, out);
+        }
         Command::Watch { revision, keys } => {
             changes::watch(&cluster()?, keys, revision.map(Revision::new), decoder, out)?;
         }

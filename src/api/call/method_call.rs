@@ -124,6 +124,10 @@ impl<M: Method> MethodCall<M> {
         &self.store
     }
 
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
     pub(crate) fn method(&self) -> &M {
         &self.method
     }

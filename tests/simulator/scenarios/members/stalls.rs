@@ -80,3 +80,15 @@ fn a_large_delete_stalls_a_put_for_a_quarter_of_a_commit_for_each_step() {
     // With one step in flight, the put would take its own two commits and those of 60 steps.
     assert!(slowest > COMMIT * 4 && slowest <= COMMIT * 62 / 4, "{slowest:?}");
 }
+
+/// KV-57
+#[test]
+fn a_deletion_in_parts_stalls_no_put_for_more_than_two_commits() {
+    let scenario = MemberScenario::with_keys(Builder::new(Seed::new(7)), 7600);
+    scenario.delay_commits();
+    let delete = scenario.store("a").unwrap().delete(prefix()).in_parts();
+    let slowest =
+        scenario.slowest_put_during(async move { assert_eq!(delete.await.unwrap().deleted, 7600) });
+    println!("a put takes {slowest:?} during a deletion in 4 parts");
+    assert!(slowest <= COMMIT * 2, "{slowest:?}");
+}

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::txn::{CompareCondition, CompareTarget, OpCommand, PutCommand, TxnCommand};
 use super::{Command, KEYS_PER_CHANGE, MAX_CHANGES, StateMachine, keyless_command};
+use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, Mvcc};
 
@@ -49,6 +50,8 @@ enum Work {
         range: KeyRange,
         key_cost: usize,
     },
+    /// Visits the first key of a range, or each key in format 1.
+    FirstKey(KeyRange),
     /// Compares the values in a range.
     Compare(KeyRange),
     /// Copies the value of a key.
@@ -104,7 +107,7 @@ impl Workload {
                 Work::Compare(range) => ranges.push(range.clone()),
                 Work::Keep(key) => ranges.push(KeyRange::key(key)),
                 Work::Branches(both) => ranges.extend(both.iter().flat_map(Self::needed_values)),
-                Work::Scan { .. } | Work::Revoke(_) | Work::Claim { .. } => {}
+                Work::Scan { .. } | Work::FirstKey(_) | Work::Revoke(_) | Work::Claim { .. } => {}
             }
         }
         ranges
@@ -130,8 +133,11 @@ impl Workload {
     }
 
     fn add_txn(&mut self, txn: &TxnCommand) {
-        for CompareCondition { range, target, .. } in &txn.compares {
+        for compare @ CompareCondition { range, target, .. } in &txn.compares {
             match target {
+                _ if range.single().is_none() && compare.holds_for_every_live_key() => {
+                    self.variable.push(Work::FirstKey(range.clone()));
+                }
                 // Only the first attribute of the range is compared.
                 CompareTarget::Attribute(_) => self.fixed_cost += KEY_COST,
                 CompareTarget::Value(_) => self.variable.push(Work::Compare(range.clone())),
@@ -174,6 +180,8 @@ impl Work {
         let mvcc = machine.mvcc();
         match self {
             Self::Scan { range, key_cost } => range_cost(range, *key_cost, mvcc),
+            Self::FirstKey(_) if machine.format() >= Format::SECOND => KEY_COST,
+            Self::FirstKey(range) => range_cost(range, KEY_COST, mvcc),
             Self::Compare(range) => match range.single() {
                 Some(key) => value_len(key, mvcc) / COMPARED_BYTES_PER_COST,
                 None => range_cost(range, UNKNOWN_COST, mvcc),

@@ -305,7 +305,7 @@ impl StateMachine {
     ) -> Result<CommandResponse> {
         let has_caller = self.respond_to.is_none_or(|own| own == (origin.node, origin.boot));
         let with_responses = client.is_some() || has_caller;
-        let command = LargeCommand::new(command, with_responses)
+        let command = LargeCommand::new(command, &entry.data, with_responses)
             .expect("`execute` passes only large commands");
         let source = CommandSource::Entry(entry.data.clone());
         self.start(Some(*origin), client, command, source, entry.index)

@@ -33,7 +33,8 @@ impl StateMachine {
             (command @ Command::Txn(_), None)
                 if !Workload::of(&command).needed_values().is_empty() =>
             {
-                let command = LargeCommand::new(command, false).expect("it can take steps");
+                let command =
+                    LargeCommand::new(command, &entry.data, false).expect("it can take steps");
                 command.try_step(view, &state.attributes, max_keys, values);
             }
             (Command::Continue, Some(unfinished)) => {

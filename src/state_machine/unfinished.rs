@@ -35,7 +35,7 @@
 use bytes::Bytes;
 
 use super::client_origins::ClientWrite;
-use super::command::{Command, Origin, decode_proposal};
+use super::command::{Command, Origin, decode_proposal, header_format};
 use super::command_response::{CommandResponse, Rejection};
 use super::lease::LeaseTable;
 use super::needed_values::{provide, read_whole};
@@ -162,7 +162,7 @@ impl StateMachine {
             CommandSource::Entry(data) => {
                 let (origin, command, restriction) = decode_proposal(data.clone())
                     .map_err(|error| invalid(&format!("malformed {}", error.what)))?;
-                let command = LargeCommand::new(command, false)
+                let command = LargeCommand::new(command, data, false)
                     .ok_or_else(|| invalid("a command of this kind always takes one step"))?;
                 let client = restriction.client.map(|stamp| ClientWrite::new(&stamp, false));
                 (Some(origin), client, command)
@@ -216,11 +216,13 @@ impl LargeCommand {
     /// Prepares a command for its first step. Returns `None` if the command never needs more than
     /// one step.
     ///
-    /// If `with_responses` is false, the command skips reads and collects no previous values.
-    pub(super) fn new(command: Command, with_responses: bool) -> Option<Self> {
+    /// `data` is the entry from which the command was decoded. If `with_responses` is false, the
+    /// command skips reads and collects no previous values.
+    pub(super) fn new(command: Command, data: &[u8], with_responses: bool) -> Option<Self> {
+        let format = header_format(data).expect("the entry was decoded");
         Some(match command {
             Command::Delete(delete) => Self::Delete(delete, DeleteProgress::new(with_responses)),
-            Command::Txn(txn) => Self::Txn(TxnRun::new(txn, with_responses)),
+            Command::Txn(txn) => Self::Txn(TxnRun::new(txn, format, with_responses)),
             Command::Revoke { lease, .. } => Self::EndLease { lease, has_expired: false },
             _ => return None,
         })

@@ -273,3 +273,77 @@ fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
         assert!(text.contains("invalid unfinished command") && text.contains(cause), "{text}");
     }
 }
+
+/// Returns the next entry, with a transaction in `format` that has these conditions on all keys.
+fn compare_all_entry(
+    machine: &StateMachine,
+    format: Format,
+    conditions: &[(CompareOperator, CompareTarget)],
+) -> Entry {
+    let compare =
+        |(operator, target)| CompareCondition { range: KeyRange::all(), operator, target };
+    let compares = conditions.iter().cloned().map(compare).collect();
+    let command = Command::Txn(TxnCommand { compares, ..TxnCommand::default() });
+    let mut data = command.encode();
+    set_header(&mut data, format, &origin(2, 1, 1, 1));
+    Entry { data: data.freeze(), ..continue_entry(machine) }
+}
+
+fn continue_entry(machine: &StateMachine) -> Entry {
+    entry(machine, &Proposal { origin: origin(1, 1, 0, 0), command: Command::Continue })
+}
+
+/// SEL-15, TXN-4
+#[test]
+fn the_first_key_decides_a_condition_that_all_live_keys_meet_from_format_2_on() {
+    use CompareOperator::{Equal, Greater, NotEqual};
+    use CompareTarget::{CreateRevision, Lease, ModRevision, Version};
+
+    let all = usize::from(KEYS);
+    for (operator, target, keys) in [
+        (Greater, Version(0), 1),
+        (NotEqual, Version(0), 1),
+        (Greater, CreateRevision(Revision::new(0)), 1),
+        (NotEqual, ModRevision(Revision::new(0)), 1),
+        (Greater, ModRevision(Revision::new(1)), all),
+        (NotEqual, Version(2), all),
+        (Equal, Lease(LeaseId::new(0)), all),
+    ] {
+        for (format, keys) in [(Format::FIRST, all), (Format::SECOND, keys)] {
+            let mut machine = filled(MAX_CHANGES);
+            machine.state.format = format;
+            let entry = compare_all_entry(&machine, format, &[(operator, target.clone())]);
+            let cost = cost::Workload::of(&decode_command(entry.data.clone()).unwrap().1);
+            assert_eq!(cost.cost(&machine) < SMALL_WRITE_BYTES, keys == 1, "{target:?}");
+            let applied = machine.apply(&entry).unwrap();
+            assert!(matches!(applied.response, CommandResponse::Txn(txn) if txn.succeeded));
+            assert_eq!(applied.examined_keys, unfinished::LOOKUP_COST + keys, "{target:?}");
+        }
+    }
+}
+
+/// SEL-15: a member that restores a snapshot after each entry takes the steps of the others.
+#[test]
+fn a_transaction_keeps_its_steps_when_the_format_rises() {
+    let conditions = [
+        (CompareOperator::Greater, CompareTarget::Version(0)),
+        (CompareOperator::Equal, CompareTarget::Version(1)),
+    ];
+    let count_steps = |format, rises_after| {
+        let mut machine = filled(1);
+        machine.state.format = format;
+        machine.apply(&compare_all_entry(&machine, format, &conditions)).unwrap();
+        let mut steps = 1;
+        while machine.has_unfinished_command() {
+            if steps == rises_after {
+                machine.state.format = Format::SECOND;
+            }
+            machine.replace(restored(&machine.snapshot()));
+            machine.apply(&continue_entry(&machine)).unwrap();
+            steps += 1;
+        }
+        steps
+    };
+    assert_eq!([0, 1, 20].map(|after| count_steps(Format::FIRST, after)), [26; 3]);
+    assert_eq!(count_steps(Format::SECOND, 0), 14);
+}

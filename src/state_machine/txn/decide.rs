@@ -3,6 +3,10 @@
 //! All members must need the same number of steps. The cost of a condition therefore depends only
 //! on the live keys, which are the same on all members. It does not depend on which deleted keys a
 //! member has freed, or on which values the member has in memory.
+//!
+//! From format 2 on, the first key of a range decides a condition that every live key meets, such
+//! as `Compare::exists`. The format in the header of the command's entry counts, not that of the
+//! cluster. The cluster's format can rise between two steps, and a restore must repeat them alike.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -11,6 +15,7 @@ use super::stub_values::StubValues;
 use super::{
     CompareCondition, CompareOperator, CompareTarget, MAX_TXN_KEYS, OpCommand, TxnCommand,
 };
+use crate::base::format::Format;
 use crate::mvcc::{MvccView, ReadError, Record};
 use crate::state_machine::unfinished::LOOKUP_COST;
 use crate::state_machine::{AttributeTable, Rejection};
@@ -36,8 +41,9 @@ impl From<Rejection> for PlanError {
     }
 }
 
-/// The progress in choosing the branches (step 1 in `txn/mod.rs`). The default value is the initial
-/// state.
+/// The progress in choosing the branches (step 1 in `txn/mod.rs`).
+///
+/// The default value is the initial state of a read, whose steps are not replicated.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Decision {
     /// The chosen branches, in the order in which the transaction reaches them. True is `success`.
@@ -47,9 +53,11 @@ pub(super) struct Decision {
     holding: usize,
     /// The last live key examined, if a step ran out of budget in the middle of a condition's key
     /// range. The condition holds for all keys up to and including this key.
-    last_key: Option<Vec<u8>>,
+    last_key: Option<Box<[u8]>>,
     /// The cost of all steps so far.
     cost: usize,
+    /// Whether a condition examines all keys even if the first one decides it, as in format 1.
+    examines_all_keys: bool,
 }
 
 /// The state on which conditions are evaluated, and the budget of one step.
@@ -64,6 +72,11 @@ pub(super) struct DecisionStep<'a> {
 }
 
 impl Decision {
+    /// Returns the initial state for a transaction whose entry has `format`.
+    pub(super) fn new(format: Format) -> Self {
+        Self { examines_all_keys: format < Format::SECOND, ..Self::default() }
+    }
+
     /// Evaluates conditions until the budget is 0. Returns whether all branches are chosen.
     pub(super) fn step(
         &mut self,
@@ -136,6 +149,8 @@ impl Decision {
             cost += value.as_ref().map_or(0, |value| value.len() / COMPARED_BYTES_PER_KEY);
             all = Some(compare.accepts(stored.cmp(&value.as_ref())));
         } else {
+            let needs_one_key = compare.range.single().is_some()
+                || (compare.holds_for_every_live_key() && !self.examines_all_keys);
             step.view.for_each_live(&compare.range, after.as_deref(), |record| {
                 cost += compare.cost_of(record);
                 let ordering = match &compare.target {
@@ -146,11 +161,11 @@ impl Decision {
                 if step.values.is_full() {
                     *step.budget = 0;
                 }
-                if all == Some(false) || compare.range.single().is_some() {
+                if all == Some(false) || needs_one_key {
                     return ControlFlow::Break(());
                 }
                 if cost >= *step.budget {
-                    self.last_key = Some(record.key().to_vec());
+                    self.last_key = Some(record.key().into());
                     return ControlFlow::Break(());
                 }
                 ControlFlow::Continue(())
@@ -168,6 +183,20 @@ impl Decision {
 }
 
 impl CompareCondition {
+    /// Returns whether the condition only requires that a version or a revision is not 0.
+    pub(in super::super) fn holds_for_every_live_key(&self) -> bool {
+        let is_zero = match &self.target {
+            CompareTarget::Version(version) => *version == 0,
+            CompareTarget::CreateRevision(revision) | CompareTarget::ModRevision(revision) => {
+                revision.get() == 0
+            }
+            CompareTarget::Value(_) | CompareTarget::Lease(_) | CompareTarget::Attribute(_) => {
+                false
+            }
+        };
+        is_zero && self.accepts(Ordering::Greater)
+    }
+
     fn cost_of(&self, record: &Record) -> usize {
         match &self.target {
             // Charge for the stored value's full length, because a value on disk is read completely

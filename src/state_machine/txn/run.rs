@@ -9,6 +9,7 @@ use super::{
     DeleteCommand, OpCommand, OpCommandResponse, PutCommand, StubValues, TxnCommand,
     TxnCommandResponse,
 };
+use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
@@ -199,10 +200,11 @@ struct RunningBranch {
 }
 
 impl TxnRun {
-    /// Prepares a transaction. Without `with_responses`, it skips reads and returns no responses.
-    pub(in super::super) fn new(txn: TxnCommand, with_responses: bool) -> Self {
+    /// Prepares a transaction whose entry has `format`. Without `with_responses`, it skips reads
+    /// and returns no responses.
+    pub(in super::super) fn new(txn: TxnCommand, format: Format, with_responses: bool) -> Self {
         Self {
-            undecided: Some(UndecidedTxn { txn, decision: Decision::default() }),
+            undecided: Some(UndecidedTxn { txn, decision: Decision::new(format) }),
             path: Vec::new().into_iter(),
             branches: Vec::new(),
             deletion: None,

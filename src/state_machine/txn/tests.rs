@@ -177,7 +177,7 @@ fn skipping_reads_changes_nothing_else() {
         let mut leases = LeaseTable::default();
         let mut detached = Vec::new();
         let mut step = ChangeStep::new(mvcc, &mut leases, &mut detached, 2);
-        let mut run = TxnRun::new(txn.clone(), with_responses);
+        let mut run = TxnRun::new(txn.clone(), Format::SECOND, with_responses);
         let jobs = &mut JobContext { index: &mut JobIndex::default(), now: 0 };
         match run
             .run(&mut step, jobs, &AttributeTable::default(), &mut StubValues::default())

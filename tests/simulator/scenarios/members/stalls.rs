@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::{ELECTION, MemberScenario};
-use quorate::{KeyRange, Op};
+use quorate::{Compare, Config, Format, KeyRange, Op};
 use quorate_sim::{Builder, Faults, Seed};
 
 const ONE_WAY: Duration = Duration::from_millis(10);
@@ -23,8 +23,8 @@ fn prefix() -> KeyRange {
 
 impl MemberScenario {
     /// Creates a cluster that `a` leads, with `keys` keys in the prefix.
-    fn with_keys(builder: Builder, keys: usize) -> Self {
-        let scenario = Self::build(builder, |config| config);
+    fn with_keys(builder: Builder, change: fn(Config) -> Config, keys: usize) -> Self {
+        let scenario = Self::build(builder, change);
         scenario.lead("a");
         let puts = Vec::from_iter((0..keys).map(|key| Op::put(format!("k/{key:05}"), "")));
         for puts in puts.chunks(100) {
@@ -64,6 +64,10 @@ impl MemberScenario {
     }
 }
 
+fn in_format_1(config: Config) -> Config {
+    config.max_format(Format::FIRST)
+}
+
 fn small_steps() -> Builder {
     Builder::new(Seed::new(7)).max_changes(10)
 }
@@ -71,7 +75,7 @@ fn small_steps() -> Builder {
 /// SEL-14: the deletion has as many steps as one of 300,000 keys.
 #[test]
 fn a_large_delete_stalls_a_put_for_a_quarter_of_a_commit_for_each_step() {
-    let scenario = MemberScenario::with_keys(small_steps(), 600);
+    let scenario = MemberScenario::with_keys(small_steps(), |config| config, 600);
     scenario.delay_commits();
     let delete = scenario.store("a").unwrap().delete(prefix());
     let slowest =
@@ -84,11 +88,35 @@ fn a_large_delete_stalls_a_put_for_a_quarter_of_a_commit_for_each_step() {
 /// KV-57
 #[test]
 fn a_deletion_in_parts_stalls_no_put_for_more_than_two_commits() {
-    let scenario = MemberScenario::with_keys(Builder::new(Seed::new(7)), 7600);
+    let scenario = MemberScenario::with_keys(Builder::new(Seed::new(7)), |config| config, 7600);
     scenario.delay_commits();
     let delete = scenario.store("a").unwrap().delete(prefix()).in_parts();
     let slowest =
         scenario.slowest_put_during(async move { assert_eq!(delete.await.unwrap().deleted, 7600) });
     println!("a put takes {slowest:?} during a deletion in 4 parts");
     assert!(slowest <= COMMIT * 2, "{slowest:?}");
+}
+
+/// Returns the time of a write that requires a key in a prefix with the keys of four steps.
+fn time_of_exists(change: fn(Config) -> Config) -> Duration {
+    let scenario = MemberScenario::with_keys(small_steps(), change, 600);
+    scenario.delay_commits();
+    let txn = scenario.store("a").unwrap().txn().when(Compare::exists(prefix()));
+    let began = scenario.clock().now();
+    assert!(txn.then(Op::put("found", "")).wait().unwrap().succeeded());
+    let took = scenario.clock().now() - began;
+    println!("a write with `exists` takes {took:?}");
+    took
+}
+
+/// SEL-15
+#[test]
+fn the_first_key_decides_whether_a_prefix_exists() {
+    assert!(time_of_exists(|config| config) < COMMIT * 3 / 2);
+}
+
+/// SEL-15: a member of release 0.1.0 takes these steps.
+#[test]
+fn exists_examines_all_keys_in_format_1() {
+    assert!(time_of_exists(in_format_1) > COMMIT * 3);
 }

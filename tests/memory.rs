@@ -211,3 +211,31 @@ fn the_timeout_of_a_lock_costs_the_same_however_many_callers_wait() {
     assert!(error.contains("waiting callers: 20"), "{error}");
     assert!(crowded < alone + 500, "{crowded} allocations instead of {alone}");
 }
+
+#[test]
+fn a_ttl_adds_at_most_150_bytes_to_a_key() {
+    const KEYS: u64 = 20_000;
+    let _exclusive = EXCLUSIVE.lock();
+    let bytes_per_key = |ttl: Option<Duration>| {
+        let (cluster, store) = open(1, |config| config);
+        for batch in 0..KEYS / 500 {
+            let puts = (0..500).map(|number| {
+                let put = store.put(format!("keys/{batch:05}/{number:05}"), "value");
+                async move {
+                    match ttl {
+                        Some(ttl) => put.ttl(ttl).await.unwrap(),
+                        None => put.await.unwrap(),
+                    }
+                }
+            });
+            futures_executor::block_on(futures_util::future::join_all(puts));
+        }
+        let used = used_bytes();
+        drop((store, cluster));
+        used.saturating_sub(used_bytes()) / KEYS
+    };
+    let plain = bytes_per_key(None);
+    let expiring = bytes_per_key(Some(MINUTE * 60));
+    println!("a key takes {plain} bytes, and {expiring} with a TTL");
+    assert!(expiring > plain && expiring <= plain + 150, "{expiring} bytes instead of {plain}");
+}

@@ -29,6 +29,7 @@ pub mod role_metrics;
 pub mod role_records;
 pub mod schedule;
 pub mod send_window;
+pub mod shared_map;
 pub mod status;
 pub mod sweep;
 pub mod sync;

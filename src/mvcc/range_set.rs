@@ -1,8 +1,5 @@
 //! [`RangeSet`], a set of keys that consists of ranges.
 
-use std::collections::BTreeSet;
-use std::ops::Bound::{Included, Unbounded};
-
 use bytes::Bytes;
 
 use super::keys::{KeyRange, MIN_KEY};
@@ -99,16 +96,20 @@ impl RangeSet {
         self.find(&wanted.start).is_some_and(|found| found.end_order() >= wanted.end_order())
     }
 
-    /// Returns whether the set has all of `keys`, and adds the number of searches to `lookups`.
+    /// Returns whether the set has all of some keys, and adds the number of searches to `lookups`.
     ///
-    /// Makes at most one search per key, and at most one per range.
-    pub fn contains_all(&self, keys: &BTreeSet<Box<[u8]>>, lookups: &mut usize) -> bool {
-        let mut next = keys.first();
+    /// `first_from` returns the first of these keys that is not below its argument. This makes at
+    /// most one search per key, and at most one per range.
+    pub fn contains_all<'k>(
+        &self,
+        first_from: impl Fn(&[u8]) -> Option<&'k [u8]>,
+        lookups: &mut usize,
+    ) -> bool {
+        let mut next = first_from(&[]);
         while let Some(key) = next {
             *lookups += 1;
             let Some(found) = self.find(key) else { return false };
-            let first_from = |end| keys.range::<[u8], _>((Included(end), Unbounded)).next();
-            next = found.end.as_deref().and_then(first_from);
+            next = found.end.as_deref().and_then(&first_from);
         }
         true
     }

@@ -2,23 +2,44 @@
 
 use bytes::BytesMut;
 
-use super::StateMachine;
+use super::{MachineState, StateMachine};
 use crate::base::codec::{Encode, checksum};
+use crate::base::format::Format;
 
 impl StateMachine {
     /// Returns a hash of the state without its history. Members that have applied the same log
     /// entries compute the same hash.
     ///
     /// The hash covers the live keys, the revision, the compacted revision, the members, the
-    /// leases, the attributes and the dedup windows. Computing it reads no key, and takes about as
-    /// long as encoding the head of a state snapshot.
+    /// leases, the attributes and the dedup windows. Computing it reads no key. In format 1, it
+    /// encodes all leases. Later formats use the hash that the table of leases keeps up to date.
     ///
     /// Each release must compute the same hash for a state of the same format. Otherwise the first
     /// member that is upgraded would count as diverged.
     pub fn fingerprint(&self) -> u64 {
         let mut head = BytesMut::new();
-        self.state.format.encode_to(&mut head);
-        self.state.encode_to(&mut head);
+        let MachineState {
+            format,
+            cluster,
+            metadata,
+            members,
+            windows,
+            leases,
+            attributes,
+            clients,
+        } = &self.state;
+        format.encode_to(&mut head);
+        cluster.encode_to(&mut head);
+        metadata.encode_to(&mut head);
+        members.encode_to(&mut head);
+        windows.encode_to(&mut head);
+        if *format >= Format::SECOND {
+            leases.encode_summary(&mut head);
+        } else {
+            leases.encode_to(&mut head);
+        }
+        attributes.encode_to(&mut head);
+        clients.encode_to(&mut head);
         (self.mvcc.revision(), self.mvcc.compacted()).encode_to(&mut head);
         self.unfinished_since().encode_to(&mut head);
         self.mvcc.live_hash().wrapping_add(checksum(0, &head).into())

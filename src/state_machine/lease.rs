@@ -60,19 +60,32 @@
 //! A lease that a client grants has the name of that client as its *owner*. A client sees only its
 //! own leases, unless it is allowed to use all leases. The leases of other owners and of members
 //! appear not to exist (`restriction.rs`).
+//!
+//! # Memory
+//!
+//! Each key with a TTL has a lease, so there can be as many leases as keys. Leases with the same
+//! scope and owner therefore share these fields. A state snapshot shares the leases with the table
+//! ([`LeaseSnapshot`]), and the table keeps their hash up to date. So neither a snapshot nor a state
+//! check visits each lease in the event loop, except for a state check in format 1.
 
-use std::collections::btree_map::Entry;
+mod attached_keys;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Bound::Excluded;
+use std::ops::Deref;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use triomphe::Arc;
+use twox_hash::XxHash3_64;
 
+use self::attached_keys::AttachedKeys;
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
 use super::processes::ProcessTable;
 use super::wait_queues::WaitQueues;
-use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, encode_len, impl_encode};
 use crate::base::ids::{Index, LeaseId, Revision, Term};
+use crate::base::shared_map::SharedMap;
 use crate::mvcc::{KeyValue, RangeSet, STEP_KEYS};
 
 /// The maximum TTL of a lease, in milliseconds: 9,000,000,000 seconds.
@@ -99,9 +112,12 @@ const FRESH: u64 = u64::MAX;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseTable {
     clock: LeaseClock,
-    by_id: BTreeMap<LeaseId, Lease>,
-    /// All leases in order of `until`. For a fresh lease, the number is [`FRESH`].
-    by_expiry: BTreeSet<(u64, LeaseId)>,
+    by_id: SharedMap<LeaseId, Lease>,
+    by_expiry: ExpiryIndex,
+    /// The wrapping sum of the [hashes](Lease::hash) of all leases.
+    hash: u64,
+    /// The origins that leases share, each with the number of its leases.
+    origins: BTreeMap<Arc<LeaseOrigin>, usize>,
     owner_bytes: OwnerSizes,
     /// The implicit leases that have no key. `remove_abandoned` removes them after each entry.
     abandoned: BTreeSet<LeaseId>,
@@ -109,6 +125,43 @@ pub struct LeaseTable {
     pub(super) wait_queues: WaitQueues,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
+}
+
+/// All leases in order of `until`. For a fresh lease, the number is [`FRESH`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct ExpiryIndex {
+    explicit: SharedMap<(u64, LeaseId), ()>,
+    implicit: SharedMap<(u64, LeaseId), ()>,
+}
+
+impl ExpiryIndex {
+    fn insert(&mut self, id: LeaseId, lease: &Lease) {
+        self.part_of(lease).insert((lease.expiry_key(), id), ());
+    }
+
+    fn remove(&mut self, id: LeaseId, lease: &Lease) {
+        let listed = self.part_of(lease).remove(&(lease.expiry_key(), id));
+        listed.expect("every lease is listed by its expiry");
+    }
+
+    fn part_of(&mut self, lease: &Lease) -> &mut SharedMap<(u64, LeaseId), ()> {
+        if lease.is_implicit { &mut self.implicit } else { &mut self.explicit }
+    }
+
+    /// Returns both kinds of leases, in one order.
+    fn iter(&self) -> impl Iterator<Item = &(u64, LeaseId)> {
+        let mut explicit = self.explicit.keys().peekable();
+        let mut implicit = self.implicit.keys().peekable();
+        std::iter::from_fn(move || {
+            let other = implicit.peek();
+            let first = explicit.next_if(|own| other.is_none_or(|other| own < other));
+            first.or_else(|| implicit.next())
+        })
+    }
+
+    fn last(&self) -> Option<&(u64, LeaseId)> {
+        self.explicit.keys().next_back().max(self.implicit.keys().next_back())
+    }
 }
 
 /// The total size of each owner's leases, by client name.
@@ -187,7 +240,7 @@ pub struct LeaseTerms {
 
 impl_encode!(struct LeaseTerms { ttl, granted_at, scope, is_tied });
 
-/// A lease and its attached keys.
+/// A lease and its attached keys. It dereferences to the fields that it shares with other leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// In milliseconds, at most [`MAX_TTL_MS`], never 0.
@@ -198,33 +251,123 @@ pub struct Lease {
     /// The last millisecond of the lease clock in which the lease exists. `None` until its TTL
     /// starts.
     pub until: Option<u64>,
+    origin: Arc<LeaseOrigin>,
+    /// Whether the lease ends when it loses its key: see the module documentation.
+    is_implicit: bool,
+    /// The highest tag with which no standing claim may run any more (`queue/claim.rs`).
+    spent_claim: u64,
+    /// The keys whose live version names this lease.
+    keys: AttachedKeys,
+}
+
+/// The scope and the client of a grant, which many leases have in common.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseOrigin {
+    /// The hash of the other fields.
+    hash: u64,
     /// Every key of the lease begins with this prefix and is longer.
     pub scope: Bytes,
     /// The name of the client that granted the lease, or empty if a member did.
     pub owner: Bytes,
     /// The address from which that client requested the lease, or empty if it is unknown.
     pub address: Bytes,
-    /// Whether the lease ends when it loses its key: see the module documentation.
-    is_implicit: bool,
-    /// The highest tag with which no standing claim may run any more (`queue/claim.rs`).
-    spent_claim: u64,
-    /// The keys whose live version names this lease.
-    keys: BTreeSet<Box<[u8]>>,
+}
+
+impl LeaseOrigin {
+    fn new(scope: &[u8], owner: &[u8], address: &[u8]) -> Arc<Self> {
+        let fields = [scope, owner, address];
+        let hash = fields.into_iter().fold(0, XxHash3_64::oneshot_with_seed);
+        // A slice would keep the whole log entry or snapshot in memory.
+        let [scope, owner, address] = fields.map(Bytes::copy_from_slice);
+        Arc::new(Self { hash, scope, owner, address })
+    }
+}
+
+/// The part of a [`LeaseTable`] that a state snapshot stores. It shares the leases with the table.
+pub(super) struct LeaseSnapshot {
+    clock: LeaseClock,
+    by_id: SharedMap<LeaseId, Lease>,
+    processes: BytesMut,
+}
+
+impl LeaseSnapshot {
+    /// Writes the encoding of the table. The keys are not encoded, because each record names the
+    /// lease of its key.
+    pub(super) fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.clock.encode_to(out);
+        encode_len(self.by_id.len(), out);
+        self.by_id.iter().for_each(|entry| entry.encode_to(out));
+        out.buffer().extend_from_slice(&self.processes);
+    }
 }
 
 impl LeaseTable {
     /// Restores the leases from a state snapshot, without their keys.
     pub fn restore(clock: LeaseClock, leases: impl IntoIterator<Item = (LeaseId, Lease)>) -> Self {
-        let by_id: BTreeMap<_, _> = leases.into_iter().collect();
-        let by_expiry = by_id.iter().map(|(id, lease)| (lease.expiry_key(), *id)).collect();
-        let mut owner_bytes = OwnerSizes::default();
-        for lease in by_id.values().filter(|lease| !lease.owner.is_empty()) {
-            owner_bytes.set(&lease.owner, owner_bytes.get(&lease.owner) + lease.bytes());
+        let mut table = Self { clock, ..Self::default() };
+        for (id, lease) in leases {
+            if lease.is_implicit {
+                // `attach` takes out the leases that have a key.
+                table.abandoned.insert(id);
+            }
+            table.insert(id, lease);
         }
-        // `attach` takes out the leases that have a key.
-        let abandoned =
-            by_id.iter().filter(|(_, lease)| lease.is_implicit).map(|(id, _)| *id).collect();
-        Self { clock, by_id, by_expiry, owner_bytes, abandoned, ..Self::default() }
+        table
+    }
+
+    /// Adds a lease with a free id to the table and to its indexes.
+    fn insert(&mut self, id: LeaseId, mut lease: Lease) {
+        if !lease.owner.is_empty() {
+            self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) + lease.bytes());
+        }
+        let origin = self.origins.entry(lease.origin);
+        lease.origin = Arc::clone(origin.key());
+        *origin.or_default() += 1;
+        self.by_expiry.insert(id, &lease);
+        self.hash = self.hash.wrapping_add(lease.hash(id));
+        let is_new = self.by_id.insert(id, lease);
+        assert!(is_new, "the id of a new lease is free");
+    }
+
+    /// Reverts [`insert`](Self::insert), and returns the lease.
+    fn remove(&mut self, id: LeaseId) -> Lease {
+        let lease = self.by_id.remove(&id).expect("the caller has found the lease");
+        if !lease.owner.is_empty() {
+            self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) - lease.bytes());
+        }
+        let count = self.origins.get_mut(&lease.origin).expect("every origin is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.origins.remove(&lease.origin);
+        }
+        self.by_expiry.remove(id, &lease);
+        self.hash = self.hash.wrapping_sub(lease.hash(id));
+        lease
+    }
+
+    /// Changes a lease, and updates its expiry and its hash. `change` must keep the origin.
+    fn update(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) -> &Lease {
+        let lease = self.by_id.get_mut(&id).expect("the caller has found the lease");
+        self.by_expiry.remove(id, lease);
+        self.hash = self.hash.wrapping_sub(lease.hash(id));
+        change(lease);
+        self.by_expiry.insert(id, lease);
+        self.hash = self.hash.wrapping_add(lease.hash(id));
+        lease
+    }
+
+    /// Returns the leases as they are now. This copies one reference for dozens of leases.
+    pub(super) fn snapshot(&self) -> LeaseSnapshot {
+        let mut processes = BytesMut::new();
+        self.processes.encode_to(&mut processes);
+        LeaseSnapshot { clock: self.clock, by_id: self.by_id.clone(), processes }
+    }
+
+    /// Writes the encoding of the table, but with the hash of the leases in their place.
+    pub(super) fn encode_summary(&self, out: &mut impl ByteWriter) {
+        self.clock.encode_to(out);
+        self.hash.encode_to(out);
+        self.processes.encode_to(out);
     }
 
     pub fn clock(&self) -> LeaseClock {
@@ -240,7 +383,7 @@ impl LeaseTable {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
+        self.by_id.len() == 0
     }
 
     /// Maps each of `leases` to the name of the client that granted it. Omits leases without a
@@ -279,7 +422,7 @@ impl LeaseTable {
     /// The page ends as soon as [`STEP_KEYS`] leases and keys have been examined in total.
     pub fn page(&self, filter: &LeaseFilter, after: LeaseId) -> LeasePage {
         let mut page = LeasePage::default();
-        for (id, lease) in self.by_id.range((Excluded(after), Unbounded)) {
+        for (id, lease) in self.by_id.iter_from(Excluded(&after)) {
             page.examined += 1;
             if filter.matches(lease, &mut page.examined) {
                 page.leases.push((lease.expiry_key(), *id));
@@ -319,7 +462,7 @@ impl LeaseTable {
         if !self.abandoned.is_empty() {
             return Some(self.clock.now);
         }
-        let first = self.by_expiry.first().filter(|(until, _)| *until != FRESH);
+        let first = self.by_expiry.iter().next().filter(|(until, _)| *until != FRESH);
         let expiry = first.map(|(until, _)| until + 1);
         expiry.into_iter().chain(self.processes.next_end()).min()
     }
@@ -346,18 +489,23 @@ impl LeaseTable {
         let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock.now);
         let ended = self.processes.ended_leases(self.clock.now);
         // Skip the leases that have also expired, because `expired` already contains them.
-        let ended = ended.filter(|id| self.is_alive(&self.by_id[id]));
+        let ended = ended.filter(|id| self.is_alive(self.listed(*id)));
         let mut to_delete = Vec::new();
         let mut keys = 0;
         let max_leases = if self.is_expiry_paused { 0 } else { MAX_EXPIRED };
         for id in expired.map(|(_, id)| *id).chain(ended).take(max_leases) {
-            keys += self.by_id[&id].keys.len();
+            keys += self.listed(id).keys.len();
             if keys > max_keys && !to_delete.is_empty() {
                 break;
             }
             to_delete.push(id);
         }
         to_delete
+    }
+
+    /// Returns a lease that an index of the table names.
+    fn listed(&self, id: LeaseId) -> &Lease {
+        self.get(id).expect("an index names only existing leases")
     }
 
     /// Adds a lease, granted by the entry at `index`. Generates an id if `id` is 0.
@@ -371,27 +519,26 @@ impl LeaseTable {
         term: Term,
     ) -> Result<LeaseId, Rejection> {
         let id = if id == LeaseId::new(0) { self.generate_id(index) } else { id };
-        if self.by_id.contains_key(&id) {
+        if self.get(id).is_some() {
             return Err(Rejection::LeaseExists(id));
         }
-        let owner = Bytes::copy_from_slice(owner);
-        let lease = Lease { owner, ..Lease::new(ttl, index, None, scope) };
+        let until = self.clock.is_current(term).then(|| self.clock.now + ttl);
+        let lease = Lease::with_origin(ttl, index, until, LeaseOrigin::new(scope, owner, b""));
         if !lease.owner.is_empty() {
             let bytes = self.owner_bytes.get(&lease.owner) + lease.bytes();
             if bytes > MAX_OWNER_BYTES {
                 return Err(Rejection::OwnerFull(bytes));
             }
-            self.owner_bytes.set(&lease.owner, bytes);
         }
-        self.by_id.insert(id, lease);
-        self.start_ttl(id, term);
+        self.insert(id, lease);
         Ok(id)
     }
 
     /// Records the address of the client that has just granted a lease.
     pub(super) fn set_address(&mut self, id: LeaseId, address: &[u8]) {
-        let lease = self.by_id.get_mut(&id).expect("the caller has granted the lease");
-        lease.address = Bytes::copy_from_slice(address);
+        let lease = self.remove(id);
+        let origin = LeaseOrigin::new(&lease.scope, &lease.owner, address);
+        self.insert(id, Lease { origin, ..lease });
     }
 
     /// Fails if another implicit lease of `owner` would take the space for its sessions.
@@ -404,7 +551,7 @@ impl LeaseTable {
 
     /// Makes a lease end with its only key, which a put has just attached.
     pub(super) fn mark_implicit(&mut self, id: LeaseId) {
-        self.by_id.get_mut(&id).expect("the put has granted the lease").is_implicit = true;
+        self.update(id, |lease| lease.is_implicit = true);
     }
 
     /// Returns whether a standing claim with this lease and tag has run or was given up.
@@ -413,15 +560,15 @@ impl LeaseTable {
     }
 
     pub(super) fn spend_claim(&mut self, id: LeaseId, tag: u64) {
-        if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.spent_claim = lease.spent_claim.max(tag);
+        if self.get(id).is_some_and(|lease| lease.spent_claim < tag) {
+            self.update(id, |lease| lease.spent_claim = tag);
         }
     }
 
     /// Records that a command has named a lease, which from now on outlives its keys.
     pub(super) fn mark_named(&mut self, id: LeaseId) {
-        if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.is_implicit = false;
+        if self.get(id).is_some_and(Lease::is_implicit) {
+            self.update(id, |lease| lease.is_implicit = false);
             self.abandoned.remove(&id);
         }
     }
@@ -444,7 +591,7 @@ impl LeaseTable {
     fn generate_id(&self, index: Index) -> LeaseId {
         let last = self.by_id.len() as u64;
         let mut ids = (0..=last).map(|more| LeaseId::new(generated_id(index.get() + more)));
-        ids.find(|id| !self.by_id.contains_key(id)).expect("there are more ids than leases")
+        ids.find(|id| self.get(*id).is_none()).expect("there are more ids than leases")
     }
 
     /// Restarts the TTL of a lease. Returns `None` if the lease does not exist or has expired.
@@ -453,8 +600,8 @@ impl LeaseTable {
             return None;
         }
         let is_tied = self.processes.is_tied(id);
-        let Lease { ttl, granted_at, scope, .. } = self.start_ttl(id, term);
-        Some(LeaseTerms { ttl: *ttl, granted_at: *granted_at, scope: scope.clone(), is_tied })
+        let Lease { ttl, granted_at, origin, .. } = self.start_ttl(id, term);
+        Some(LeaseTerms { ttl: *ttl, granted_at: *granted_at, scope: origin.scope.clone(), is_tied })
     }
 
     /// Returns whether the lease has not expired.
@@ -466,16 +613,13 @@ impl LeaseTable {
 
     /// Starts a lease's TTL now. If `term` has had no tick yet, the TTL starts at its first tick.
     fn start_ttl(&mut self, id: LeaseId, term: Term) -> &Lease {
-        let lease = self.by_id.get_mut(&id).expect("the caller has found the lease");
-        self.by_expiry.remove(&(lease.expiry_key(), id));
-        lease.until = self.clock.is_current(term).then(|| self.clock.now + lease.ttl);
-        self.by_expiry.insert((lease.expiry_key(), id));
-        lease
+        let clock = self.clock;
+        self.update(id, |lease| lease.until = clock.is_current(term).then(|| clock.now + lease.ttl))
     }
 
     /// Detaches the first key of a lease and returns it. The caller must delete the key from the
     /// store.
-    pub(super) fn pop_key(&mut self, id: LeaseId) -> Option<Box<[u8]>> {
+    pub(super) fn pop_key(&mut self, id: LeaseId) -> Option<Arc<[u8]>> {
         let key = self.by_id.get_mut(&id)?.keys.pop_first()?;
         self.wait_queues.remove(&key);
         Some(key)
@@ -483,18 +627,13 @@ impl LeaseTable {
 
     /// Removes a lease, unless it still has keys. Returns whether the lease is gone.
     pub(super) fn remove_without_keys(&mut self, id: LeaseId) -> bool {
-        let Entry::Occupied(entry) = self.by_id.entry(id) else { return true };
-        if !entry.get().keys.is_empty() {
+        let Some(lease) = self.get(id) else { return true };
+        if lease.keys.len() > 0 {
             return false;
         }
-        let lease = entry.remove();
-        if !lease.owner.is_empty() {
-            self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) - lease.bytes());
-        }
+        self.remove(id);
         self.processes.untie(id);
         self.abandoned.remove(&id);
-        let was_listed = self.by_expiry.remove(&(lease.expiry_key(), id));
-        assert!(was_listed, "every lease is listed by its expiry");
         true
     }
 
@@ -525,7 +664,7 @@ impl LeaseTable {
     pub(super) fn attach(&mut self, key: &[u8], id: LeaseId) -> bool {
         self.abandoned.remove(&id);
         match self.by_id.get_mut(&id) {
-            Some(lease) if lease.covers(key) => lease.keys.insert(key.into()),
+            Some(lease) if lease.covers(key) => lease.keys.insert(key),
             _ => false,
         }
     }
@@ -545,7 +684,7 @@ impl LeaseTable {
         if lease != LeaseId::new(0) {
             self.wait_queues.add(key, lease, before.map_or(revision, KeyValue::create_revision));
             let lease = self.by_id.get_mut(&lease).expect("the put was validated");
-            lease.keys.insert(key.into());
+            lease.keys.insert(key);
         }
     }
 
@@ -559,18 +698,15 @@ impl LeaseTable {
             self.by_id.get_mut(&before.lease_or_zero()).expect("the lease of a live key exists");
         lease.keys.remove(before.key());
         self.wait_queues.remove(before.key());
-        if lease.is_implicit && lease.keys.is_empty() {
+        if lease.is_implicit && lease.keys.len() == 0 {
             self.abandoned.insert(before.lease_or_zero());
         }
     }
 }
 
-/// The keys are not encoded, because each record names the lease of its key.
 impl Encode for LeaseTable {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        self.clock.encode_to(out);
-        self.by_id.encode_to(out);
-        self.processes.encode_to(out);
+        self.snapshot().encode_to(out);
     }
 
     /// Decodes the leases, and checks everything that does not depend on other data.
@@ -578,13 +714,7 @@ impl Encode for LeaseTable {
     /// `until` can be in the past, since one tick does not always delete all expired leases.
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         let clock = LeaseClock::decode_from(reader, "lease clock")?;
-        let mut by_id: BTreeMap<LeaseId, Lease> = Encode::decode_from(reader, what)?;
-        for lease in by_id.values_mut() {
-            // A slice would keep the whole input in memory.
-            lease.scope = Bytes::copy_from_slice(&lease.scope);
-            lease.owner = Bytes::copy_from_slice(&lease.owner);
-            lease.address = Bytes::copy_from_slice(&lease.address);
-        }
+        let by_id: BTreeMap<LeaseId, Lease> = Encode::decode_from(reader, what)?;
         let is_valid = |(id, lease): (&LeaseId, &Lease)| {
             let last = clock.now.saturating_add(lease.ttl);
             *id != LeaseId::new(0)
@@ -600,9 +730,30 @@ impl Encode for LeaseTable {
     }
 }
 
-impl_encode!(struct Lease {
-    ttl, granted_at, until, scope, owner, address, is_implicit, spent_claim; skip keys
-});
+impl_encode!(struct Lease { ttl, granted_at, until, origin, is_implicit, spent_claim; skip keys });
+
+impl Encode for Arc<LeaseOrigin> {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.scope.encode_to(out);
+        self.owner.encode_to(out);
+        self.address.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {
+        let scope = Bytes::decode_from(reader, "Lease.scope")?;
+        let owner = Bytes::decode_from(reader, "Lease.owner")?;
+        let address = Bytes::decode_from(reader, "Lease.address")?;
+        Ok(LeaseOrigin::new(&scope, &owner, &address))
+    }
+}
+
+impl Deref for Lease {
+    type Target = LeaseOrigin;
+
+    fn deref(&self) -> &LeaseOrigin {
+        &self.origin
+    }
+}
 
 /// Converts a number to a lease id. The mapping is one-to-one for numbers below
 /// [`GENERATED_ID_BIT`].
@@ -621,19 +772,34 @@ const GENERATED_ID_BIT: u64 = 1 << 62;
 impl Lease {
     /// Creates a lease without keys and without an owner.
     pub fn new(ttl: u64, granted_at: Index, until: Option<u64>, scope: &[u8]) -> Self {
-        // Copy the scope: a slice would keep the whole log entry or snapshot section in memory.
-        let scope = Bytes::copy_from_slice(scope);
-        Self {
-            ttl,
-            granted_at,
-            until,
-            scope,
-            owner: Bytes::new(),
-            address: Bytes::new(),
-            is_implicit: false,
-            spent_claim: 0,
-            keys: BTreeSet::new(),
-        }
+        Self::with_origin(ttl, granted_at, until, LeaseOrigin::new(scope, b"", b""))
+    }
+
+    fn with_origin(
+        ttl: u64,
+        granted_at: Index,
+        until: Option<u64>,
+        origin: Arc<LeaseOrigin>,
+    ) -> Self {
+        let keys = AttachedKeys::default();
+        Self { ttl, granted_at, until, origin, is_implicit: false, spent_claim: 0, keys }
+    }
+
+    /// Returns a hash of the id and of all fields that a state snapshot stores.
+    ///
+    /// From format 2 on, the members compare the sum of these hashes. So only a new format may
+    /// change this function.
+    fn hash(&self, id: LeaseId) -> u64 {
+        // List every field, so that a new one fails to compile here.
+        let Self { ttl, granted_at, until: _, ref origin, is_implicit, spent_claim, keys: _ } = *self;
+        let until = self.expiry_key();
+        let fields = [id.get(), ttl, granted_at.get(), until, origin.hash, is_implicit.into(), spent_claim];
+        XxHash3_64::oneshot(fields.map(u64::to_le_bytes).as_flattened())
+    }
+
+    /// Returns whether the lease ends when it loses its key.
+    pub fn is_implicit(&self) -> bool {
+        self.is_implicit
     }
 
     /// Returns whether a client with this name has granted the lease.
@@ -644,7 +810,7 @@ impl Lease {
     /// Returns whether `set` is `None` or contains all keys of this lease. Adds the number of key
     /// lookups to `lookups`.
     pub(super) fn has_only_keys_in(&self, set: Option<&RangeSet>, lookups: &mut usize) -> bool {
-        set.is_none_or(|set| set.contains_all(&self.keys, lookups))
+        set.is_none_or(|set| set.contains_all(|start| self.keys.first_from(start), lookups))
     }
 
     /// Returns whether the key begins with the scope of the lease and is longer.
@@ -662,7 +828,7 @@ impl Lease {
 
     /// Returns the attached keys in order.
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &[u8]> + DoubleEndedIterator {
-        self.keys.iter().map(AsRef::as_ref)
+        self.keys.iter()
     }
 }
 

@@ -547,8 +547,8 @@ impl StateMachine {
 
     /// Takes a snapshot of the whole state as it is now.
     ///
-    /// This is cheap: the records stay shared with the store. They are serialized when the snapshot
-    /// is read, on the thread that reads it.
+    /// This is cheap: the records and the leases stay shared with this state. They are serialized
+    /// when the snapshot is read, on the thread that reads it.
     pub fn snapshot(&self) -> StateSnapshot {
         StateSnapshot::new(self)
     }

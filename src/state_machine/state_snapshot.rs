@@ -12,9 +12,10 @@
 //! [`MAX_SECTION_BYTES`], regardless of item boundaries. `docs/internals/on-disk.md` describes the
 //! content.
 //!
-//! Taking a snapshot encodes the head, which is small, and copies one reference per block of
-//! history. The records are serialized when the sections are read, on the thread that reads them,
-//! while the state machine applies further entries. Equal states always produce equal backups.
+//! Taking a snapshot encodes the small parts of the head, and copies one reference per block of
+//! history and per chunk of leases. The leases and the records are serialized when the sections are
+//! read, on the thread that reads them, while the state machine applies further entries. Equal
+//! states always produce equal backups.
 //!
 //! Storage detects corrupt bytes by their checksums. A restore nevertheless treats its input as
 //! untrusted: it checks order, bounds and the consistency of the parts, and never allocates memory
@@ -26,7 +27,7 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use super::client_origins::ClientOrigins;
-use super::lease::LeaseTable;
+use super::lease::{LeaseSnapshot, LeaseTable};
 use super::queue::{JobIndex, JobKey};
 use super::wait_queues::WaitQueues;
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
@@ -119,8 +120,10 @@ pub struct StateSnapshot {
     format: Format,
     cluster: ClusterId,
     metadata: SnapshotMetadata,
-    /// The encoded head.
-    head: Bytes,
+    /// The encoded fields of the head that precede the leases.
+    before_leases: BytesMut,
+    leases: LeaseSnapshot,
+    after_leases: BytesMut,
     history: PinnedHistory,
     /// The number of live keys.
     keys: usize,
@@ -171,7 +174,7 @@ impl StateSnapshot {
         state.metadata.encode_to(&mut head);
         members.encode_to(&mut head);
         windows.encode_to(&mut head);
-        state.leases.encode_to(&mut head);
+        let before_leases = head.split();
         state.attributes.encode_to(&mut head);
         clients.encode_to(&mut head);
         (history.revision(), history.compacted()).encode_to(&mut head);
@@ -182,11 +185,21 @@ impl StateSnapshot {
             format: state.format,
             cluster: state.cluster,
             metadata: state.metadata.clone(),
-            head: seal_head(state.format, &head),
+            before_leases,
+            leases: state.leases.snapshot(),
+            after_leases: head,
             history,
             keys: machine.mvcc.stats().keys,
             is_repairable: false,
         }
+    }
+
+    /// Encodes the head. This visits all leases, so the event loop must not call it.
+    fn head(&self) -> Bytes {
+        let mut head = self.before_leases.clone();
+        self.leases.encode_to(&mut head);
+        head.extend_from_slice(&self.after_leases);
+        seal_head(self.format, &head)
     }
 
     /// Returns the log position and the configuration of the snapshot.
@@ -241,7 +254,7 @@ impl StateSnapshot {
 
     /// Returns the sections of a backup. Each one is serialized when the iterator reaches it.
     pub fn sections(&self) -> impl Iterator<Item = Result<Section>> {
-        encode_sections(&self.head, self.records())
+        encode_sections(&self.head(), self.records())
     }
 
     /// Returns the sections of a backup without history: it is marked as compacted at its current
@@ -250,18 +263,18 @@ impl StateSnapshot {
         &self,
         records: I,
     ) -> Result<impl Iterator<Item = Result<Section>> + use<I>> {
-        let SnapshotHead { state, revision, .. } = decode_head(self.head.clone())?;
+        let SnapshotHead { state, revision, .. } = decode_head(self.head())?;
         Ok(encode_sections(&encode_head(&state, revision, Some(revision)), records))
     }
 
     /// Returns the sections without any record.
     pub fn head_sections(&self) -> impl Iterator<Item = Result<Section>> + use<> {
-        encode_sections(&self.head, std::iter::empty())
+        encode_sections(&self.head(), std::iter::empty())
     }
 
     /// Returns what a backup contains besides the versions.
     pub fn backup_head(&self) -> Result<BackupHead> {
-        decode_head(self.head.clone()).map(SnapshotHead::into_backup_head)
+        decode_head(self.head()).map(SnapshotHead::into_backup_head)
     }
 
     /// Returns a checksum of the whole state, including its log position.
@@ -270,7 +283,7 @@ impl StateSnapshot {
     /// reads no file.
     pub fn hash(&self) -> u32 {
         let add = |sum, record: &Record| codec::checksum(sum, &record.digest().to_le_bytes());
-        self.history.records().fold(codec::checksum(0, &self.head), add)
+        self.history.records().fold(codec::checksum(0, &self.head()), add)
     }
 }
 

@@ -447,7 +447,8 @@ impl FakeNodeState {
             }
             (_, response) => return LeaseOpened::Failed(response),
         };
-        let Lease { granted_at, scope, ttl, .. } = self.machine.leases().get(lease).unwrap();
+        let stored @ Lease { granted_at, ttl, .. } = self.machine.leases().get(lease).unwrap();
+        let scope = &stored.scope;
         let ttl = Duration::from_millis(*ttl);
         let managed_id = ManagedLeaseId {
             lease,

@@ -1,5 +1,7 @@
 //! Tests of `range_set.rs` against a reference model: the list of all short keys in a set.
 
+use std::collections::BTreeSet;
+
 use bytes::BytesMut;
 use proptest::prelude::*;
 
@@ -62,7 +64,10 @@ proptest! {
 
         let other_keys = model_of(&others);
         let mut lookups = 0;
-        prop_assert_eq!(set.contains_all(&other_keys, &mut lookups), other_keys.is_subset(&model));
+        let first_from = |start: &[u8]| {
+            other_keys.iter().map(|key| &**key).find(|key| *key >= start)
+        };
+        prop_assert_eq!(set.contains_all(first_from, &mut lookups), other_keys.is_subset(&model));
         prop_assert!(lookups <= other_keys.len().min(set.intervals.len() + 1));
 
         let both = set.intersection(&set_of(&others));

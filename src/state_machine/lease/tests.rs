@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::base::entry::{Entry, EntryKind};
+use crate::base::format::Format;
 use crate::base::ids::{BootId, Incarnation, Index, NodeId, Revision};
 use crate::mvcc::KeyRange;
 use crate::state_machine::tests::genesis;
@@ -48,6 +49,7 @@ impl LeaseTester {
         let snapshot = self.machine.snapshot();
         let restored = reload(&snapshot).unwrap();
         assert_eq!(restored.leases(), self.machine.leases(), "LSE-24: keys are attached again");
+        assert_eq!(restored.fingerprint(), self.machine.fingerprint());
         self.machine = restored;
     }
 
@@ -523,4 +525,97 @@ fn an_owner_is_reported_before_its_puts_with_a_ttl_fail() {
     assert!(table.check_implicit_room(b"app").is_ok());
     table.remove_without_keys(LeaseId::new(last));
     assert_eq!(table.large_owners().count(), 0);
+}
+
+fn put_with_ttl(key: &str, ttl: u64) -> Command {
+    let put = PutCommand::new(Bytes::copy_from_slice(key.as_bytes()), Bytes::new());
+    let put = ExtendedPutCommand { ttl, scope: Bytes::new(), if_absent: false, put };
+    Command::ExtendedPut(Box::new(put))
+}
+
+/// HSH-7
+#[test]
+fn each_field_of_a_lease_changes_the_fingerprint_and_a_restore_does_not() {
+    const ID: LeaseId = LeaseId::new(7);
+    let changes: [fn(&mut LeaseTable); 9] = [
+        |_| {},
+        |table| table.mark_implicit(ID),
+        |table| table.spend_claim(ID, 1),
+        |table| table.set_address(ID, b"host"),
+        |table| _ = table.update(ID, |lease| lease.ttl += 1),
+        |table| _ = table.update(ID, |lease| lease.until = Some(1)),
+        |table| _ = table.update(ID, |lease| lease.granted_at = Index::new(1)),
+        |table| _ = table.remove_without_keys(ID),
+        |table| {
+            let lease = table.remove(ID);
+            table.insert(LeaseId::new(8), lease);
+        },
+    ];
+    for format in [Format::FIRST, Format::SECOND] {
+        let fingerprints = changes.map(|change| {
+            let mut tester = LeaseTester::new();
+            tester.machine.state.format = format;
+            tester.apply(&grant(ID.get(), 100));
+            change(&mut tester.machine.state.leases);
+            let restored = reload(&tester.machine.snapshot()).unwrap();
+            assert_eq!(restored.fingerprint(), tester.machine.fingerprint());
+            restored.fingerprint()
+        });
+        assert_eq!(BTreeSet::from(fingerprints).len(), changes.len());
+    }
+}
+
+/// HSH-7: release 0.1.0 hashes the encoding of the whole state.
+#[test]
+fn only_the_fingerprint_of_format_1_encodes_the_leases() {
+    let mut tester = LeaseTester::new();
+    for key in 0..100 {
+        tester.apply(&put_with_ttl(&key.to_string(), 100));
+    }
+    let machine = &tester.machine;
+    let mut head = BytesMut::new();
+    Format::FIRST.encode_to(&mut head);
+    machine.state.encode_to(&mut head);
+    (machine.mvcc.revision(), machine.mvcc.compacted()).encode_to(&mut head);
+    None::<Index>.encode_to(&mut head);
+    let sum = crate::base::codec::checksum(0, &head);
+    assert_eq!(machine.fingerprint(), machine.mvcc.live_hash().wrapping_add(sum.into()));
+
+    tester.machine.state.format = Format::SECOND;
+    let fingerprint = tester.machine.fingerprint();
+    tester.machine.state.leases.by_id = SharedMap::default();
+    assert_eq!(tester.machine.fingerprint(), fingerprint, "it visits no lease");
+}
+
+/// LSE-19
+#[test]
+fn a_snapshot_keeps_the_leases_that_change_after_it() {
+    let mut tester = LeaseTester::new();
+    tester.apply(&Command::Tick { advance: 0 });
+    for key in 0..200 {
+        tester.apply(&put_with_ttl(&key.to_string(), 100 + key));
+    }
+    let snapshot = tester.machine.snapshot();
+    let hash = snapshot.hash();
+    let ids = Vec::from_iter(tester.machine.leases().ids_by_expiry().map(LeaseId::get));
+    tester.apply(&Command::Tick { advance: 150 });
+    tester.apply(&renew(ids));
+    tester.apply(&grant(7, 100));
+    assert_eq!(snapshot.hash(), hash);
+    assert_eq!(reload(&snapshot).unwrap().leases().iter().len(), 200);
+}
+
+#[test]
+fn leases_share_their_origin_until_the_last_one_ends() {
+    let mut table = LeaseTable::default();
+    let ids = [1, 2].map(LeaseId::new);
+    for id in ids {
+        table.grant(id, Index::new(1), 9, b"scope/", b"app", Term::new(1)).unwrap();
+        table.set_address(id, b"host");
+    }
+    assert!(Arc::ptr_eq(&table.listed(ids[0]).origin, &table.listed(ids[1]).origin));
+    for id in ids {
+        table.remove_without_keys(id);
+    }
+    assert_eq!(table, LeaseTable::default());
 }

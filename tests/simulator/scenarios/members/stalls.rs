@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::{ELECTION, MemberScenario};
+use quorate::internals::reload;
 use quorate::{Compare, Config, Format, KeyRange, Op};
 use quorate_sim::{Builder, Faults, Seed};
 
@@ -119,4 +120,19 @@ fn the_first_key_decides_whether_a_prefix_exists() {
 #[test]
 fn exists_examines_all_keys_in_format_1() {
     assert!(time_of_exists(in_format_1) > COMMIT * 3);
+}
+
+/// HSH-7: a member that has restored its leases computes their hash anew.
+#[test]
+fn the_hash_of_renewed_leases_is_the_same_after_a_restore() {
+    let scenario = MemberScenario::new(3);
+    let store = scenario.store("a").unwrap();
+    let lease = store.grant(ELECTION * 60).wait().unwrap().id;
+    scenario.advance(ELECTION);
+    store.keep_alive(lease).wait().unwrap();
+    let (restored, kept) = scenario.inspect("a", |core| {
+        let restored = reload(&core.machine().snapshot()).unwrap();
+        (restored.fingerprint(), core.machine().fingerprint())
+    });
+    assert_eq!(restored, kept);
 }

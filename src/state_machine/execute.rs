@@ -265,7 +265,8 @@ impl StateMachine {
     fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
         let mut expired = Vec::new();
         let written = self.mvcc.written();
-        let ending = self.state.leases.tick(entry.term, advance, self.limits.max_changes);
+        let format = self.state.format;
+        let ending = self.state.leases.tick(entry.term, advance, format, self.limits.max_changes);
         ending.iter().for_each(|lease| self.note_expiry(*lease));
         for lease in ending {
             let source = CommandSource::ExpiredLease(lease);

@@ -24,6 +24,9 @@
 //! neither be renewed nor be used in a put. A lease with more than `MAX_CHANGES` keys is deleted
 //! alone, in several steps (`unfinished.rs`). No other lease is deleted before the last step.
 //!
+//! From format 2 on, the implicit leases (see below) get only the part of a tick that the others
+//! leave. Otherwise the lock of a dead holder would wait for any number of keys with a TTL.
+//!
 //! # Generated ids
 //!
 //! A grant without an id gets a generated one, from 2^62 to 2^63 - 1. These ids are far from the
@@ -65,8 +68,8 @@
 //!
 //! Each key with a TTL has a lease, so there can be as many leases as keys. Leases with the same
 //! scope and owner therefore share these fields. A state snapshot shares the leases with the table
-//! ([`LeaseSnapshot`]), and the table keeps their hash up to date. So neither a snapshot nor a state
-//! check visits each lease in the event loop, except for a state check in format 1.
+//! ([`LeaseSnapshot`]), and the table keeps their hash up to date. So neither a snapshot nor a
+//! state check visits each lease in the event loop, except for a state check in format 1.
 
 mod attached_keys;
 
@@ -84,6 +87,7 @@ use super::command_response::Rejection;
 use super::processes::ProcessTable;
 use super::wait_queues::WaitQueues;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, encode_len, impl_encode};
+use crate::base::format::Format;
 use crate::base::ids::{Index, LeaseId, Revision, Term};
 use crate::base::shared_map::SharedMap;
 use crate::mvcc::{KeyValue, RangeSet, STEP_KEYS};
@@ -475,7 +479,13 @@ impl LeaseTable {
     /// Advances the lease clock. Returns the leases to delete, in order of expiry.
     ///
     /// These leases have at most `max_keys` keys in total, unless the first lease alone has more.
-    pub(super) fn tick(&mut self, term: Term, advance: u64, max_keys: usize) -> Vec<LeaseId> {
+    pub(super) fn tick(
+        &mut self,
+        term: Term,
+        advance: u64,
+        format: Format,
+        max_keys: usize,
+    ) -> Vec<LeaseId> {
         if !self.clock.is_current(term) {
             // A new leader cannot count the time in which it was down.
             self.wait_queues.note_clock_gap();
@@ -486,14 +496,32 @@ impl LeaseTable {
             self.start_ttl(id, term);
         }
 
-        let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock.now);
+        let expired = |(until, id): &(u64, LeaseId)| (*until < self.clock.now).then_some(*id);
         let ended = self.processes.ended_leases(self.clock.now);
-        // Skip the leases that have also expired, because `expired` already contains them.
+        // Skip the leases that have also expired, because `expired` already selects them.
         let ended = ended.filter(|id| self.is_alive(self.listed(*id)));
+        if format < Format::SECOND {
+            return self
+                .take_for_tick(self.by_expiry.iter().map_while(expired).chain(ended), max_keys);
+        }
+
+        let explicit = self.by_expiry.explicit.keys().map_while(expired);
+        let implicit = self.by_expiry.implicit.keys().map_while(expired);
+        let mut to_delete = self.take_for_tick(explicit.chain(ended).chain(implicit), max_keys);
+        // Restore the order of expiry, so that the priority shows only if a tick is full.
+        to_delete.sort_by_cached_key(|id| {
+            let lease = self.listed(*id);
+            if self.is_alive(lease) { (FRESH, None) } else { (lease.expiry_key(), Some(*id)) }
+        });
+        to_delete
+    }
+
+    /// Returns as many of the first leases of `due` as one tick may delete.
+    fn take_for_tick(&self, due: impl Iterator<Item = LeaseId>, max_keys: usize) -> Vec<LeaseId> {
         let mut to_delete = Vec::new();
         let mut keys = 0;
         let max_leases = if self.is_expiry_paused { 0 } else { MAX_EXPIRED };
-        for id in expired.map(|(_, id)| *id).chain(ended).take(max_leases) {
+        for id in due.take(max_leases) {
             keys += self.listed(id).keys.len();
             if keys > max_keys && !to_delete.is_empty() {
                 break;
@@ -601,7 +629,12 @@ impl LeaseTable {
         }
         let is_tied = self.processes.is_tied(id);
         let Lease { ttl, granted_at, origin, .. } = self.start_ttl(id, term);
-        Some(LeaseTerms { ttl: *ttl, granted_at: *granted_at, scope: origin.scope.clone(), is_tied })
+        Some(LeaseTerms {
+            ttl: *ttl,
+            granted_at: *granted_at,
+            scope: origin.scope.clone(),
+            is_tied,
+        })
     }
 
     /// Returns whether the lease has not expired.
@@ -791,9 +824,11 @@ impl Lease {
     /// change this function.
     fn hash(&self, id: LeaseId) -> u64 {
         // List every field, so that a new one fails to compile here.
-        let Self { ttl, granted_at, until: _, ref origin, is_implicit, spent_claim, keys: _ } = *self;
+        let Self { ttl, granted_at, until: _, ref origin, is_implicit, spent_claim, keys: _ } =
+            *self;
         let until = self.expiry_key();
-        let fields = [id.get(), ttl, granted_at.get(), until, origin.hash, is_implicit.into(), spent_claim];
+        let fields =
+            [id.get(), ttl, granted_at.get(), until, origin.hash, is_implicit.into(), spent_claim];
         XxHash3_64::oneshot(fields.map(u64::to_le_bytes).as_flattened())
     }
 

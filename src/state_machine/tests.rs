@@ -122,7 +122,7 @@ fn ticked_machine() -> StateMachine {
     let mut machine = StateMachine::new(genesis());
     let id = LeaseId::new(1);
     let (index, term) = machine.applied();
-    machine.state.leases.tick(term, 0, 0);
+    machine.state.leases.tick(term, 0, Format::FIRST, 0);
     machine.state.leases.grant(id, index, 1000, b"", b"", term).unwrap();
     machine
 }

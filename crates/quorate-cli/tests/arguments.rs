@@ -168,6 +168,17 @@ fn an_unset_variable_erases_no_value() {
     assert_eq!(member.value("k").unwrap(), b"a\\\\b\n");
 }
 
+/// KV-57
+#[test]
+fn a_deletion_in_parts_keeps_the_keys_outside_its_range() {
+    let member = Member::start("a");
+    for key in ["k/1", "k/2", "l"] {
+        member.store.put(key, "kept").wait().unwrap();
+    }
+    member.check(&["delete", "--prefix", "k/", "--in-parts", "--yes"], 0, "deleted");
+    assert_eq!(["k/1", "k/2", "l"].map(|key| member.value(key).is_some()), [false, false, true]);
+}
+
 #[test]
 fn an_unset_variable_deletes_no_keys() {
     let member = Member::start("a");

@@ -619,3 +619,38 @@ fn leases_share_their_origin_until_the_last_one_ends() {
     }
     assert_eq!(table, LeaseTable::default());
 }
+
+/// LSE-17
+#[test]
+fn sessions_end_before_a_backlog_of_keys_with_a_ttl_from_format_2_on() {
+    for (format, expected) in [(Format::FIRST, 3), (Format::SECOND, 1)] {
+        let mut tester = LeaseTester::new();
+        tester.apply(&Command::Tick { advance: 0 });
+        for key in 0..MAX_EXPIRED * 2 + 5 {
+            tester.apply(&put_with_ttl(&key.to_string(), 100));
+        }
+        tester.apply(&grant(1, 101));
+        let tied = Command::Grant {
+            lease: LeaseId::new(2),
+            ttl: 9000,
+            scope: Bytes::new(),
+            process: Some(0),
+        };
+        tester.apply(&tied);
+        let process = crate::state_machine::LeaseProcess::of_member(NodeId::new(1), BootId::new(1));
+        tester.apply(&Command::ProcessGone { process, link: 0, grace: 0 });
+        // The leases are older than the format.
+        tester.machine.state.format = format;
+        tester.restore();
+
+        for (tick, advance) in [(1, 200), (2, 0), (3, 0)] {
+            let CommandResponse::Ticked { expired } = tester.apply(&Command::Tick { advance })
+            else {
+                panic!("the tick is rejected");
+            };
+            assert_eq!(expired.ends_with(&[1, 2].map(LeaseId::new)), tick == expected, "{tick}");
+            tester.restore();
+        }
+        assert!(tester.machine.leases().is_empty());
+    }
+}

@@ -60,7 +60,7 @@ proptest! {
             let mut machine = machine_with_client();
             let id = LeaseId::new(1);
             let (index, term) = machine.applied();
-            machine.state.leases.tick(term, 0, 0);
+            machine.state.leases.tick(term, 0, Format::FIRST, 0);
             machine.state.leases.grant(id, index, 1000, b"", b"app", term).unwrap();
             machine
         });

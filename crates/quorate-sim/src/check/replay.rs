@@ -23,6 +23,7 @@
 
 mod calls;
 pub mod clients;
+mod expiry;
 mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -245,22 +246,30 @@ impl Replay {
 
         let format = machine.format();
         let was_unfinished = machine.unfinished_since().is_some();
+        let proposal = decode_proposal(entry.data.clone());
+        let is_tick = matches!(proposal, Ok((_, Command::Tick { .. }, _)));
+        let leases = if is_tick { expiry::list_leases(machine) } else { Vec::new() };
         let applied = machine.apply(entry).map_err(|error| error.to_string())?;
         machine.publish();
+        if let CommandResponse::Ticked { expired } = &applied.response {
+            expiry::check_order(&leases, machine.leases().clock().now, expired)?;
+        }
         let revision = machine.mvcc().revision();
-        let Ok((origin, mut command, restriction)) = decode_proposal(entry.data.clone()) else {
+        let Ok((origin, mut command, restriction)) = proposal else {
             return Ok(());
         };
         self.announced.on_applied(machine, format, origin.node, &command, &applied.response)?;
         let is_needless_step = command == Command::Continue && !was_unfinished;
-        if !is_needless_step && !matches!(
-            command,
-            Command::Tick { .. }
-                | Command::WallTime { .. }
-                | Command::CheckState
-                | Command::Padding { .. }
-                | Command::Compact { .. }
-        ) {
+        if !is_needless_step
+            && !matches!(
+                command,
+                Command::Tick { .. }
+                    | Command::WallTime { .. }
+                    | Command::CheckState
+                    | Command::Padding { .. }
+                    | Command::Compact { .. }
+            )
+        {
             self.last_request =
                 Some(LoggedRequest { index: entry.index, command: command.clone() });
         }
@@ -368,6 +377,22 @@ impl Replay {
             CommandResponse::Granted { lease, .. } => {
                 if let Some(Command::Grant { scope, .. }) = &command {
                     self.model.grant(*lease, scope);
+                }
+            }
+            CommandResponse::ExtendedPut { written, granted, .. } => {
+                if let Some(Command::ExtendedPut(extended)) = &command {
+                    let mut put = extended.put.clone();
+                    let exists = self.model.get(&put.key, self.model.revision()).is_some();
+                    if *written == (extended.if_absent && exists) {
+                        return Err(format!("INV-1: {extended:?} -> {response:?}"));
+                    }
+                    if let Some(lease) = *granted {
+                        self.model.grant(lease, &extended.scope);
+                        put.lease = lease;
+                    }
+                    if *written {
+                        self.model.apply(&Operation::Put(put));
+                    }
                 }
             }
             _ => {}

@@ -103,7 +103,7 @@ impl RenewalModel {
     /// Creates the initial state: both holders have a lease and are in the wait queue, in order.
     fn new() -> Self {
         let mut leases = LeaseTable::default();
-        leases.tick(Term::new(1), 0, MAX_CHANGES);
+        leases.tick(Term::new(1), 0, Format::SECOND, MAX_CHANGES);
         for holder in 0..2 {
             let index = Index::new(holder as u64 + 1);
             leases.grant(lease(holder), index, TTL, b"", b"", Term::new(1)).unwrap();
@@ -116,7 +116,7 @@ impl RenewalModel {
     /// Applies a tick with the time that has passed, and deletes the expired leases.
     fn tick(&mut self) {
         let passed = self.now - self.ticked_until;
-        for ended in self.leases.tick(Term::new(self.term), passed, MAX_CHANGES) {
+        for ended in self.leases.tick(Term::new(self.term), passed, Format::SECOND, MAX_CHANGES) {
             self.leases.remove_without_keys(ended);
         }
         self.ticked_until = self.now;

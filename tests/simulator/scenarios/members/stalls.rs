@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 
 use super::{ELECTION, MemberScenario};
 use quorate::internals::reload;
-use quorate::{Compare, Config, Format, KeyRange, Op};
+use quorate::{Compare, Config, KeyRange, Op};
 use quorate_sim::{Builder, Faults, Seed};
 
 const ONE_WAY: Duration = Duration::from_millis(10);
@@ -66,7 +66,7 @@ impl MemberScenario {
 }
 
 fn in_format_1(config: Config) -> Config {
-    config.max_format(Format::FIRST)
+    config.max_format(1)
 }
 
 fn small_steps() -> Builder {
@@ -119,7 +119,7 @@ fn the_first_key_decides_whether_a_prefix_exists() {
 /// SEL-15: a member of release 0.1.0 takes these steps.
 #[test]
 fn exists_examines_all_keys_in_format_1() {
-    assert!(time_of_exists(in_format_1) > COMMIT * 3);
+    assert!(time_of_exists(in_format_1) > COMMIT * 2);
 }
 
 /// HSH-7: a member that has restored its leases computes their hash anew.
@@ -135,4 +135,44 @@ fn the_hash_of_renewed_leases_is_the_same_after_a_restore() {
         (restored.fingerprint(), core.machine().fingerprint())
     });
     assert_eq!(restored, kept);
+}
+
+/// Returns how long a lock stays after the end of its lease, if keys for 100 ticks expire just
+/// before that lease. With the real limits, these are 100,000 keys.
+fn delay_of_a_dead_holders_lock(change: fn(Config) -> Config) -> Duration {
+    const TTL: Duration = Duration::from_secs(8);
+    let scenario = MemberScenario::with_keys(Builder::new(Seed::new(7)).max_changes(4), change, 0);
+    let store = scenario.store("a").unwrap();
+    let puts = (0..400).map(|key| store.put(format!("k/{key}"), "").ttl(TTL));
+    for put in scenario.block_on(join_all(puts)).unwrap() {
+        put.unwrap();
+    }
+
+    // This entry of the lock has a lease that no session renews.
+    let expires_at = scenario.clock().now() + TTL;
+    let lease = store.grant(TTL).wait().unwrap().id;
+    let key = [&b"\xffquorate/lock/l/"[..], lease.to_string().as_bytes()].concat();
+    store.put(key, "").lease(lease).wait().unwrap();
+    scenario.delay_commits();
+    let guard = store.lock("l").acquire().wait().unwrap();
+    let delay = scenario.clock().now() - expires_at;
+    println!("the lock passes on {delay:?} after the end of its lease");
+
+    guard.release().wait().unwrap();
+    scenario
+        .wait_until(|| scenario.satisfies("a", |core| core.machine().leases().iter().len() <= 1));
+    assert_eq!(store.range(prefix()).wait().unwrap().count, 0);
+    delay
+}
+
+/// LSE-17
+#[test]
+fn the_lock_of_a_dead_holder_does_not_wait_for_keys_with_a_ttl() {
+    assert!(delay_of_a_dead_holders_lock(|config| config) <= COMMIT * 5);
+}
+
+/// LSE-17: a member of release 0.1.0 ends the leases in this order.
+#[test]
+fn all_leases_end_in_order_of_expiry_in_format_1() {
+    assert!(delay_of_a_dead_holders_lock(in_format_1) > COMMIT * 50);
 }

@@ -14,7 +14,7 @@
 #              lease     grant, renew and revoke leases
 #              mutex     lock and unlock: one caller, 16 with their own locks, 16 with the same
 #              lock-cycle, and the other cycles of locks in src/locks/cycles.rs
-#              acquire, release, next-invoice, lock-pass: see src/single_calls.rs
+#              acquire, release, next-invoice, campaign, lock-pass: see src/single_calls.rs
 #            Workloads that are joined by commas share a cluster
 # VIA        what the callers use: "leader" (default), or one "follower". Cycles and single calls
 #            of locks can also use all "followers", "all" members, or with MEMBERS=1 "clients",

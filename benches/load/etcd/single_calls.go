@@ -19,6 +19,7 @@ var singleCalls = map[string]singleCall{
 	"acquire":      timeAcquire,
 	"release":      timeRelease,
 	"next-invoice": timeNextInvoice,
+	"campaign":     timeCampaign,
 	"lock-pass":    timeLockPass,
 }
 
@@ -71,6 +72,21 @@ func timeNextInvoice(locks []callerLock, rest time.Duration) time.Duration {
 	}
 	put := clientv3.OpPut(customer, strconv.Itoa(number))
 	check(lock.commitIfOwner(put, clientv3.OpDelete(lock.Key())))
+	return time.Since(begun)
+}
+
+func timeCampaign(locks []callerLock, rest time.Duration) time.Duration {
+	client := locks[0].client
+	time.Sleep(rest)
+	begun := time.Now()
+	session := must(concurrency.NewSession(client))
+	defer session.Close()
+	election := concurrency.NewElection(session, "election")
+	check(election.Campaign(ctx, "candidate"))
+	leads := clientv3.Compare(clientv3.CreateRevision(election.Key()), "=", election.Rev())
+	if !must(client.Txn(ctx).If(leads).Then(clientv3.OpPut("last-run", "candidate")).Commit()).Succeeded {
+		panic("the leadership was lost")
+	}
 	return time.Since(begun)
 }
 

@@ -19,7 +19,7 @@ Workloads:
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   watch-late cache-read group-join group-join-kept
   hot-counter hot-counter-burst hot-counter-locked overload
-  acquire release next-invoice lock-pass (with --via followers)
+  acquire release next-invoice campaign lock-pass (with --via followers)
   lease lease-expiry idle-sessions mutex jobs idle-jobs failover
   lock-cycle lock-try lock-write lock-release-write one-lock-write one-lock-release-write
   lock-burst lock-timeouts lock-hand-over semaphore-hand-over election-hand-over
@@ -158,7 +158,7 @@ pub(crate) struct LoadOptions {
     #[arg(long, default_value = "tasks")]
     pub(crate) callers: CallerKind,
     /// The pause of a caller before each operation. Requires --callers threads, or one of acquire,
-    /// release, next-invoice and lock-pass
+    /// release, next-invoice, campaign and lock-pass
     #[arg(long = "rest-ms", value_name = "MS", default_value = "0", value_parser = millis)]
     pub(crate) rest: Duration,
     /// The members that the callers use

@@ -55,7 +55,7 @@
 //! and `jobs.rs` describes `jobs` and `idle-jobs`. `waiting.rs` describes the workloads in which
 //! many callers, schedules or jobs wait, and `locks/cycles.rs` the cycles of locks. `counter.rs`
 //! describes the hot counter, and `views.rs` the workloads of groups, late watchers and caches.
-//! `single_calls.rs` describes `acquire`, `release`, `next-invoice` and `lock-pass`.
+//! `single_calls.rs` describes `acquire`, `release`, `next-invoice`, `campaign` and `lock-pass`.
 //! `sick_leader.rs` describes `sick-leader`.
 //! `overload.rs` describes `overload`.
 

@@ -3,6 +3,8 @@
 //! - `acquire` and `release`: the caller does both with a free lock, and only one of them counts.
 //! - `next-invoice`: the handler of the README. It acquires a lock, gets a number, and puts the
 //!   next number in the release.
+//! - `campaign`: a new candidate wins a free election, and makes its first fenced write. This
+//!   includes its session.
 //! - `lock-pass`: the time from the start of a release to the end of a waiting acquire on the next
 //!   member that `--via` selects, for example with `--via followers`.
 //!
@@ -13,6 +15,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate::election::Leadership;
 use quorate::lock::LockGuard;
 use quorate::{KeyValue, Op, Store};
 
@@ -31,6 +34,7 @@ pub(crate) enum SingleCall {
     Acquire,
     Release,
     NextInvoice,
+    Campaign,
     LockPass,
 }
 
@@ -40,6 +44,7 @@ impl SingleCall {
             "acquire" => Some(Self::Acquire),
             "release" => Some(Self::Release),
             "next-invoice" => Some(Self::NextInvoice),
+            "campaign" => Some(Self::Campaign),
             "lock-pass" => Some(Self::LockPass),
             _ => None,
         }
@@ -122,6 +127,12 @@ impl Bench {
                 thread::sleep(rest);
                 Ok(self.start_call(next_invoice(store.clone())).wait()?.latency())
             }
+            SingleCall::Campaign => {
+                thread::sleep(rest);
+                let elected = self.start_call(campaign(store.clone())).wait()?;
+                elected.response.session().clone().close().wait()?;
+                Ok(elected.latency())
+            }
             SingleCall::LockPass => {
                 let next = stores.get(1).ok_or("lock-pass requires --via followers or all")?;
                 let guard = self.start_call(acquire(store.clone())).wait()?.response;
@@ -178,4 +189,10 @@ async fn next_invoice(store: Store) -> quorate::Result<()> {
     let number = decode(last.kv.as_ref().map(KeyValue::value)) + 1;
     guard.release().then(Op::put(CUSTOMER, number.to_be_bytes().to_vec())).await?;
     Ok(())
+}
+
+async fn campaign(store: Store) -> quorate::Result<Leadership> {
+    let leadership = store.election(CUSTOMER).campaign("candidate").await?;
+    leadership.store().put("last-run", "candidate").await?;
+    Ok(leadership)
 }

@@ -172,7 +172,12 @@ fn frees_space(reader: &MvccReader, command: &Command, surplus: usize) -> bool {
         Command::Txn(txn) => [&txn.success, &txn.failure].into_iter().all(|ops| {
             branch_bytes(reader, ops) == 0 || frees(branch_growth(reader, ops, &mut VecSet::new()))
         }),
-        _ => false,
+        Command::Delete(_)
+        | Command::Job(_)
+        | Command::Claim(_)
+        | Command::Revoke { .. }
+        | Command::Renew { .. } => false,
+        keyless_command!() => false,
     }
 }
 

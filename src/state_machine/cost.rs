@@ -120,7 +120,7 @@ impl Workload {
     }
 
     fn add_put(&mut self, put: &PutCommand) {
-        if put.ignore_value {
+        if put.needs_stored_value() {
             self.variable.push(Work::Keep(put.key.clone()));
         }
     }

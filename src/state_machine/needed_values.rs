@@ -9,7 +9,7 @@ use super::command::is_put_with_value;
 use super::cost::Workload;
 use super::txn::{OpCommandResponse, StubValues, TxnCommandResponse};
 use super::unfinished::{KEYS_PER_CHANGE, LargeCommand};
-use super::{Command, CommandResponse, StateMachine, decode_command};
+use super::{Command, CommandResponse, StateMachine, decode_command, keyless_command};
 use crate::base::entry::Entry;
 use crate::error::{Error, Result};
 use crate::mvcc::{GcLimits, KeyRange, KeyValue, KeyValues, Mvcc, STEP_KEYS, VALUE_BATCH_BYTES};
@@ -40,7 +40,18 @@ impl StateMachine {
             (Command::Continue, Some(unfinished)) => {
                 unfinished.command.try_step(view, &state.attributes, max_keys, values);
             }
-            _ => {}
+            (
+                Command::Put(_) | Command::Txn(_) | Command::ExtendedPut(_) | Command::Delete(_),
+                _,
+            )
+            | (
+                Command::Job(_)
+                | Command::Claim(_)
+                | Command::Revoke { .. }
+                | Command::Renew { .. },
+                _,
+            )
+            | (keyless_command!(), _) => {}
         }
         values.missing()
     }

@@ -130,10 +130,11 @@ fn member_change(change: &MemberChange) -> String {
 }
 
 fn describe_put(put: &PutCommand) -> String {
-    let value = if put.ignore_value { "same value".to_owned() } else { size(&put.value) };
-    match put.lease.get() {
-        0 => format!("put {} ({value})", quote(&put.key)),
-        _ => format!("put {} ({value}) with lease {}", quote(&put.key), put.lease),
+    let PutCommand { key, value, lease, prev: _, ignore_value, ignore_lease: _ } = put;
+    let value = if *ignore_value { "same value".to_owned() } else { size(value) };
+    match lease.get() {
+        0 => format!("put {} ({value})", quote(key)),
+        _ => format!("put {} ({value}) with lease {lease}", quote(key)),
     }
 }
 

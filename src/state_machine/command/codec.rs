@@ -181,7 +181,13 @@ pub fn downgrade(payload: &[u8], format: Format) -> Bytes {
         Command::Txn(txn) => txn.downgrade(format),
         Command::Claim(claim) if format < Format::SECOND => claim.offer = None,
         // The other commands of callers have all their options in format 1.
-        _ => {}
+        Command::Put(_)
+        | Command::ExtendedPut(_)
+        | Command::Claim(_)
+        | Command::Delete(_)
+        | Command::Revoke { .. }
+        | Command::Renew { .. } => {}
+        super::keyless_command!() => {}
     }
     assert!(command.properties().format <= format, "a caller's command has a form in each format");
     command.encode_to(&mut payload);

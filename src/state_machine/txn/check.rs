@@ -14,17 +14,17 @@ use crate::state_machine::queue::{JobChange, check_plain_write};
 impl PutCommand {
     /// Checks the key, and that the options do not contradict each other.
     pub fn check(&self) -> Result<()> {
-        KeyRange::check_key(&self.key)?;
-        check_plain_write(&self.key)?;
-        if self.ignore_value && !self.value.is_empty() {
-            let len = self.value.len();
+        let Self { key, value, lease, prev: _, ignore_value, ignore_lease } = self;
+        KeyRange::check_key(key)?;
+        check_plain_write(key)?;
+        if *ignore_value && !value.is_empty() {
+            let len = value.len();
             let text = format!(
                 "a put that keeps the current value has a value of {len} bytes: pass an empty value"
             );
             return Err(Error::invalid(text));
         }
-        if self.ignore_lease && self.lease != LeaseId::new(0) {
-            let lease = self.lease;
+        if *ignore_lease && *lease != LeaseId::new(0) {
             let text =
                 format!("a put that keeps the current lease names lease {lease}: remove the lease");
             return Err(Error::invalid(text));

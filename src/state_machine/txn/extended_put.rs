@@ -87,7 +87,8 @@ impl ExtendedPutCommand {
 impl PutCommand {
     /// Fails if `ignore_value` or `ignore_lease` is set. They conflict with a TTL and `if_absent`.
     pub fn check_keeps_nothing(&self) -> Result<()> {
-        if self.ignore_value || self.ignore_lease {
+        let Self { key: _, value: _, lease: _, prev: _, ignore_value, ignore_lease } = *self;
+        if ignore_value || ignore_lease {
             return Err(Error::invalid(
                 "a put with ttl or if_absent cannot keep the value or the lease: remove an option",
             ));

@@ -267,9 +267,17 @@ impl PutCommand {
         Self { key, value, lease, prev: false, ignore_value: false, ignore_lease: false }
     }
 
+    /// Returns whether the put reads the value that it replaces, which may be on the disk.
+    ///
+    /// `is_put_with_value` must be false for each such put.
+    pub(super) fn needs_stored_value(&self) -> bool {
+        let Self { key: _, value: _, lease: _, prev: _, ignore_value, ignore_lease: _ } = self;
+        *ignore_value
+    }
+
     /// Returns the oldest format that has all options of this put.
     pub(super) fn format(&self) -> Format {
-        // List every field, so that a new option fails to compile here.
+        // List every field, so that a new option fails to compile here. `downgrade` must remove it.
         let Self { key: _, value: _, lease: _, prev: _, ignore_value: _, ignore_lease: _ } = self;
         Format::FIRST
     }

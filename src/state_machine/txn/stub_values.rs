@@ -47,7 +47,7 @@ impl StubValues {
     /// Requests the key's current value from disk if `put` keeps the value and the value is not in
     /// memory.
     pub(in super::super) fn want_kept(&mut self, put: &PutCommand, view: &MvccView<'_>) {
-        if put.ignore_value
+        if put.needs_stored_value()
             && !self.is_full()
             && let Some(stub) = view.get(&put.key).filter(KeyValue::lacks_value)
         {

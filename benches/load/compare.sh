@@ -18,7 +18,8 @@
 #            Workloads that are joined by commas share a cluster
 # VIA        what the callers use: "leader" (default), or one "follower". Cycles and single calls
 #            of locks can also use all "followers", "all" members, or with MEMBERS=1 "clients",
-#            which is one connection from another process (only cycles)
+#            which is one connection from another process (only cycles). Single calls can use
+#            a "follower-client", whose link has the delay too
 # RTT_MS     the round trip that a proxy adds between the members of both stores, default 0. With
 #            it, the table compares the median latencies instead of the rates
 # SYNC_MS    the minimum duration of a sync of the log in both stores, default 0

@@ -113,7 +113,7 @@ func (c *cluster) chooseMembers() []*member {
 	switch {
 	case *via == "leader":
 		return []*member{leader}
-	case *via == "follower" && len(followers) > 0:
+	case (*via == "follower" || *via == "follower-client") && len(followers) > 0:
 		return followers[:1]
 	case *via == "followers" && len(followers) > 0:
 		return followers
@@ -124,6 +124,10 @@ func (c *cluster) chooseMembers() []*member {
 }
 
 func (c *cluster) chosenClients() (clients []*clientv3.Client) {
+	if *via == "follower-client" {
+		endpoint := delayedURL(c.chosen[0].config.ListenClientUrls)[0].String()
+		return append(clients, must(clientv3.New(clientv3.Config{Endpoints: []string{endpoint}})))
+	}
 	for _, m := range c.chosen {
 		clients = append(clients, m.client)
 	}

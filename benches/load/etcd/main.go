@@ -26,7 +26,7 @@ var (
 	warm         = flag.Float64("warm", 1, "the length of the warm-up in seconds")
 	keys         = flag.Int("keys", 100_000, "the number of keys that exist before a measurement starts")
 	valueBytes   = flag.Int("value-bytes", 256, "the size of a value")
-	via          = flag.String("via", "leader", "what the callers use: leader, follower, followers, all, or clients")
+	via          = flag.String("via", "leader", "what the callers use: leader, follower, follower-client, followers, all, or clients")
 	roundTripMs  = flag.Float64("rtt-ms", 0, "the round trip that a proxy adds between any two members")
 	syncMs       = flag.Float64("sync-ms", 0, "the minimum duration of a sync of the log")
 	restMs       = flag.Float64("rest-ms", 0, "the pause before each of the single calls")

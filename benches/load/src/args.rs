@@ -250,6 +250,8 @@ pub(crate) enum MemberChoice {
     Leader,
     /// One follower that votes
     Follower,
+    /// A client of one follower, with --rtt-ms on its link too. Only for single calls, without TLS
+    FollowerClient,
     /// All followers that vote, in turn
     Followers,
     /// One standby
@@ -332,6 +334,14 @@ impl LoadOptions {
             && (self.via != MemberChoice::Leader || self.workloads.iter().any(needs_followers))
         {
             return Err("--network processes supports only workloads that use the leader");
+        }
+        let is_single_call = |name: &String| crate::single_calls::SingleCall::named(name).is_some();
+        if self.via == MemberChoice::FollowerClient
+            && !(cfg!(feature = "tcp") && self.workloads.iter().all(is_single_call))
+        {
+            return Err(
+                "--via follower-client requires --features tcp, and runs only single calls",
+            );
         }
         let has_clients = self.via == MemberChoice::Clients;
         if has_clients && !cfg!(feature = "tcp") {

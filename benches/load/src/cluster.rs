@@ -324,7 +324,9 @@ impl LoadCluster {
         let leader = self.leader()?;
         let selected = match self.options.via {
             MemberChoice::Leader => vec![leader],
-            MemberChoice::Follower => self.others(leader, MemberRole::Voter)?.take(1).collect(),
+            MemberChoice::Follower | MemberChoice::FollowerClient => {
+                self.others(leader, MemberRole::Voter)?.take(1).collect()
+            }
             MemberChoice::Followers => self.others(leader, MemberRole::Voter)?.collect(),
             MemberChoice::Standby => self.others(leader, MemberRole::Standby)?.take(1).collect(),
             MemberChoice::All | MemberChoice::Clients => (0..self.nodes.len()).collect(),
@@ -334,6 +336,18 @@ impl LoadCluster {
             return Err("--via selects no member: increase --members or --standbys".into());
         }
         Ok(stores)
+    }
+
+    /// Connects a client to a follower, through a link with the delay of the members' links.
+    #[cfg(feature = "tcp")]
+    pub(crate) fn connect_to_follower(&self) -> BoxResult<(quorate_tcp::ClientListener, Store)> {
+        let follower = self.others(self.leader()?, MemberRole::Voter)?.next();
+        let node = &self.nodes[follower.ok_or("--via selects no member: increase --members")?];
+        let listener =
+            quorate_tcp::serve_clients_without_tls(node, "127.0.0.1:0", quorate::Access::all())?;
+        let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+        crate::delays::proxy::start(&address, listener.local_addr(), self.options.round_trip)?;
+        Ok((listener, quorate_tcp::connect_without_tls([address]).wait()?))
     }
 
     /// Returns the indexes of the members in this process that have `role`, except `leader`.

@@ -75,11 +75,20 @@ impl<T> StartedCall<T> {
 
 impl Bench {
     pub(crate) fn single_calls(&self, name: &str, call: SingleCall) -> BoxResult<()> {
+        #[cfg(feature = "tcp")]
+        if self.options.via == crate::args::MemberChoice::FollowerClient {
+            let (_listener, client) = self.cluster.connect_to_follower()?;
+            return self.measure_call(name, call, &[client]);
+        }
+        self.measure_call(name, call, &self.cluster.stores()?)
+    }
+
+    fn measure_call(&self, name: &str, call: SingleCall, stores: &[Store]) -> BoxResult<()> {
         for _ in 0..self.options.repeat {
-            self.repeat_call(call, self.options.warm, Duration::ZERO)?;
+            self.repeat_call(call, stores, self.options.warm, Duration::ZERO)?;
             let meter = Meter::start(&self.cluster);
             let begun = Instant::now();
-            let latencies = self.repeat_call(call, self.options.span, self.options.rest)?;
+            let latencies = self.repeat_call(call, stores, self.options.span, self.options.rest)?;
             let summary = MeasurementSummary {
                 workload: name,
                 concurrency: 1,
@@ -96,14 +105,14 @@ impl Bench {
     fn repeat_call(
         &self,
         call: SingleCall,
+        stores: &[Store],
         span: Duration,
         rest: Duration,
     ) -> BoxResult<LatencyHistogram> {
-        let stores = self.cluster.stores()?;
         let end = Instant::now() + span;
         let mut latencies = LatencyHistogram::new();
         while latencies.total() == 0 || Instant::now() < end {
-            latencies.add(self.time_call(call, &stores, rest)?);
+            latencies.add(self.time_call(call, stores, rest)?);
         }
         Ok(latencies)
     }

@@ -326,6 +326,12 @@ impl CallContext {
         Self { min_timeout: self.store.backend_limits().retry_timeout(), ..self }
     }
 
+    /// Gives each request `timeout`, unless the call has its own. The whole call can take longer.
+    pub(crate) fn with_request_timeout(self, timeout: Option<Duration>) -> Self {
+        let timeout = self.timeout.or(timeout);
+        Self { timeout, runs_log_io: self.runs_log_io && timeout.is_none(), ..self }
+    }
+
     /// Returns the context for requests that run together.
     ///
     /// A thread that writes the log blocks in each request, so it would run them one at a time.

@@ -221,28 +221,31 @@ impl_encode!(enum MemberMessage {
 });
 
 /// What a client needs to choose ids itself, which saves it the wait for a commit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WelcomeShortcuts {
-    /// An entry that the member has applied, for a [`ChosenOrigin`]. `None` in format 1, whose
-    /// welcome ends before this value.
-    pub applied: Option<Index>,
+#[derive(Debug)]
+pub struct Shortcuts {
+    /// The name of the client, and an entry that the member has applied, for a [`ChosenOrigin`].
+    pub name: Bytes,
+    pub applied: Index,
     /// Whether the access of the client lets it choose the id of a lease.
     pub chooses_lease_ids: bool,
 }
 
+impl_encode!(struct Shortcuts { name, applied, chooses_lease_ids });
+
+/// The end of a welcome. It is `None` in format 1, and then takes no bytes.
+#[derive(Debug, Default)]
+pub struct WelcomeShortcuts(pub Option<Shortcuts>);
+
 impl Encode for WelcomeShortcuts {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        if let Some(applied) = self.applied {
-            (applied, self.chooses_lease_ids).encode_to(out);
+        if let Some(shortcuts) = &self.0 {
+            shortcuts.encode_to(out);
         }
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        if reader.remaining() == 0 {
-            return Ok(Self::default());
-        }
-        let (applied, chooses_lease_ids) = Encode::decode_from(reader, what)?;
-        Ok(Self { applied: Some(applied), chooses_lease_ids })
+        let shortcuts = (reader.remaining() > 0).then(|| Shortcuts::decode_from(reader, what));
+        shortcuts.transpose().map(Self)
     }
 }
 

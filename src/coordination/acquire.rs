@@ -146,10 +146,8 @@ impl<T: Send + 'static> Reads for SplitReads<T> {
         Entered { guard, reads: carried, .. }: Entered,
         context: &CallContext,
     ) -> Result<Self::Granted> {
-        let response = read_at_grant(reads, carried, context).await;
+        let response = read_at_grant(reads, &guard, carried, context).await;
         match response.and_then(|response| take(&mut response.responses.into_iter())) {
-            // The reads may have seen the writes of the next holder.
-            Ok(_) if guard.is_lost() => Err(guard.entry().lost_error()),
             Ok(results) => Ok((guard, results)),
             Err(error) => {
                 // If this fails, the node deletes the entry in the background.
@@ -163,6 +161,7 @@ impl<T: Send + 'static> Reads for SplitReads<T> {
 /// Returns the results that the entry has `carried`, or runs the reads now.
 fn read_at_grant<'a>(
     reads: &'a GrantReads,
+    guard: &'a LockGuard,
     carried: Option<TxnCommandResponse>,
     context: &'a CallContext,
 ) -> BoxFuture<'a, Result<TxnResponse>> {
@@ -174,7 +173,12 @@ fn read_at_grant<'a>(
         {
             return Ok(response);
         }
-        repeat_after_timeout(|| reads.run(context)).await
+        let response = repeat_after_timeout(|| reads.run(guard.entry(), context)).await?;
+        if !response.succeeded() {
+            guard.entry().mark_gone();
+            return Err(guard.entry().lost_error());
+        }
+        Ok(response)
     })
 }
 
@@ -242,9 +246,10 @@ impl Acquire {
 
     /// Adds reads that run at the grant. The request then returns the guard and their results.
     ///
-    /// The reads see one state of the store, which has all writes of the earlier holders. They are
-    /// linearizable, but need no round trip of their own. Only a client that has waited for the
-    /// lock needs one, to its member. Pass several reads as a tuple or a `Vec`: see [`LockRead`].
+    /// The reads see one state of the store, in which the caller holds the lock. They are
+    /// linearizable, but need no round trip of their own. A client needs one, to its member, if it
+    /// has waited for the lock, if a semaphore has more than 16 entries, or if the reads take
+    /// nearly all of `max_txn_ops`. Pass several reads as a tuple or a `Vec`: see [`LockRead`].
     ///
     /// The request also has the errors of the reads, and then releases the lock. It fails with
     /// [`is_invalid`](crate::Error::is_invalid) if it was polled before this call.

@@ -96,10 +96,10 @@ impl RangeSet {
         self.find(&wanted.start).is_some_and(|found| found.end_order() >= wanted.end_order())
     }
 
-    /// Returns whether the set has all of some keys, and adds the number of searches to `lookups`.
+    /// Returns whether the set contains every key that `first_from` yields.
     ///
-    /// `first_from` returns the first of these keys that is not below its argument. This makes at
-    /// most one search per key, and at most one per range.
+    /// `first_from` returns the first key that is not below its argument. This makes at most one
+    /// search per key and one per range, and adds the number of searches to `lookups`.
     pub fn contains_all<'k>(
         &self,
         first_from: impl Fn(&[u8]) -> Option<&'k [u8]>,

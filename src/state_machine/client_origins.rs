@@ -43,9 +43,9 @@ const CHOSEN_BIT: u64 = 1 << 63;
 
 /// An origin whose id its client has chosen.
 ///
-/// It can be opened only while less than half of the table was used after `since`. An eviction
-/// takes the oldest of at least that many origins, so it cannot have taken this one. The number of
-/// such origins never falls, so a refusal is final.
+/// It can be opened only while less than half of the table was used after `since`. After an origin
+/// is evicted, at least half of the table was used after its `since`. That number never falls, so
+/// an evicted or refused origin is never opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChosenOrigin {
     /// The random id of the client.
@@ -57,8 +57,14 @@ pub struct ChosenOrigin {
 impl_encode!(struct ChosenOrigin { client, since });
 
 impl ChosenOrigin {
-    pub fn id(self) -> Index {
-        Index::new(self.client | CHOSEN_BIT)
+    /// Returns the id of the origin for a client with this name.
+    ///
+    /// Members keep whole responses under this id, also after an eviction. The hash keeps a client
+    /// with another name from opening the same id, and so from reading them.
+    pub fn id(self, name: &[u8]) -> Index {
+        let hash = hmac_sha256::Hash::hash(&[&self.client.to_le_bytes(), name].concat());
+        let start = hash.first_chunk().expect("the hash has 32 bytes");
+        Index::new(u64::from_le_bytes(*start) | CHOSEN_BIT)
     }
 }
 
@@ -112,7 +118,7 @@ impl ClientOrigins {
         max_origins: usize,
         examined: &mut usize,
     ) -> CommandResponse {
-        let id = chosen.map_or(index, ChosenOrigin::id);
+        let id = chosen.map_or(index, |chosen| chosen.id(name));
         let mut may_open = is_valid_name(name);
         match (self.by_id.get(&id), chosen) {
             (Some(origin), _) if origin.name == name => return CommandResponse::OriginOpened(id),

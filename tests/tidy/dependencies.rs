@@ -94,8 +94,8 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["hmac_sha256::"],
-        &["src/cluster/members/probe.rs"],
-        "only to derive numbers from a secret; use CRCs as checksums",
+        &["src/cluster/members/probe.rs", "src/state_machine/client_origins.rs"],
+        "only for numbers that a peer must not be able to forge; use CRCs as checksums",
     ),
     (
         &["twox_hash::"],

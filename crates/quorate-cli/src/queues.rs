@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use futures_executor::block_on;
 use quorate::admin::OverviewList;
 use quorate::queue::{JobInfo, JobState, Queue};
 
@@ -86,14 +87,15 @@ fn clear(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
     let jobs = counts.len() + counts.dead;
     let name = escape(queue.name());
     out.confirm(format_args!("delete all {jobs} jobs and all outcomes of the queue {name}"))?;
-    queue.clear().timeout(timeout).wait()?;
+    // With `wait`, the timeout would limit the whole deletion instead of each request.
+    block_on(queue.clear().timeout(timeout))?;
     out.record(vec![("jobs", Number(jobs))]);
     Ok(())
 }
 
 fn clear_outcomes(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
     out.confirm(format_args!("delete the outcomes of the queue {}", escape(queue.name())))?;
-    queue.clear_outcomes().timeout(timeout).wait()?;
+    block_on(queue.clear_outcomes().timeout(timeout))?;
     out.note("the outcomes are deleted");
     Ok(())
 }

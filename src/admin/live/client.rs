@@ -110,10 +110,10 @@ impl Admin {
         })
     }
 
-    /// Like [`overview`](Self::overview), but fills only one list, and examines only its keys.
+    /// Returns an [overview](Self::overview) with only one list, and examines only its keys.
     ///
-    /// The node also looks once at each scope that has reserved keys. A node of the first release
-    /// examines all keys, and fills all lists.
+    /// The node also looks once at each scope that has reserved keys. A node of 0.1.0 examines all
+    /// keys, and fills all lists.
     ///
     /// ```no_run
     /// # fn example(admin: quorate::admin::Admin) -> quorate::Result<()> {

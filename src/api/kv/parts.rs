@@ -6,7 +6,7 @@ use super::{Delete, DeleteMethod};
 use crate::api::Call;
 use crate::api::call::{CallContext, MethodCall};
 use crate::api::response::DeleteResponse;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 use crate::state_machine::MAX_CHANGES;
 use crate::state_machine::reserved::protected_prefix;
@@ -16,14 +16,14 @@ use crate::state_machine::txn::DeleteCommand;
 const PART_KEYS: usize = MAX_CHANGES / 2;
 
 impl Delete {
-    /// Deletes the range in parts of 2,500 keys, so that other writes wait for one part at most.
+    /// Deletes the range in parts of up to 2,500 keys, so that other writes wait for only one.
     ///
     /// The call deletes the same keys as a plain delete, in their order, but it is **not atomic**.
     /// Each part has its own revision, and a key that is put meanwhile can remain. The response
     /// has the header of the last part, and the deleted keys of all parts.
     ///
-    /// Each part takes a read and a write, and the timeout applies to each of them. A call that is
-    /// dropped starts no further part.
+    /// Each part takes a read and a write, and the [timeout](Self::timeout) of the deletion applies
+    /// to each of them. A call that is dropped starts no further part.
     ///
     /// # Errors
     ///
@@ -41,26 +41,24 @@ impl Delete {
     /// ```
     pub fn in_parts(self) -> Call<DeleteResponse> {
         let delete = self.call.method().delete.clone();
-        let call = Call::new(self.call.store(), async move |context| {
-            delete_in_parts(&context, &delete, PART_KEYS).await
-        });
-        match self.call.timeout() {
-            Some(timeout) => call.timeout(timeout),
-            None => call,
-        }
+        let timeout = self.call.timeout();
+        Call::new(self.call.store(), async move |context| {
+            delete_in_parts(&context.with_request_timeout(timeout), &delete, PART_KEYS).await
+        })
     }
 }
 
 async fn delete_in_parts(
     context: &CallContext,
     delete: &DeleteCommand,
-    part_keys: usize,
+    mut part_keys: usize,
 ) -> Result<DeleteResponse> {
-    let (mut total, mut rest) = delete_part(context, delete, &delete.range, part_keys).await?;
+    let (mut total, mut rest) = delete_part(context, delete, &delete.range, &mut part_keys).await?;
     while let Some(range) = rest {
         let mark =
             |error: Error| if total.deleted > 0 { error.with_unknown_outcome() } else { error };
-        let (part, next) = delete_part(context, delete, &range, part_keys).await.map_err(mark)?;
+        let (part, next) =
+            delete_part(context, delete, &range, &mut part_keys).await.map_err(mark)?;
         total.header = part.header;
         total.deleted += part.deleted;
         total.prev_kvs.extend(part.prev_kvs);
@@ -75,12 +73,22 @@ async fn delete_part(
     context: &CallContext,
     delete: &DeleteCommand,
     rest: &KeyRange,
-    part_keys: usize,
+    part_keys: &mut usize,
 ) -> Result<(DeleteResponse, Option<KeyRange>)> {
     let end = find_part_end(context, &delete.range, rest, part_keys).await?;
     let range = end.as_ref().map_or_else(|| rest.clone(), |end| (rest.start()..&end[..]).into());
-    let method = DeleteMethod { delete: DeleteCommand { range, prev: delete.prev } };
-    let response = context.run(Delete { call: MethodCall::new(&context.store, method) }).await?;
+    let request = |range| {
+        let method = DeleteMethod { delete: DeleteCommand { range, prev: delete.prev } };
+        Delete { call: MethodCall::new(&context.store, method) }
+    };
+    let response = if end.is_some() && *rest == delete.range {
+        // The branch that never runs needs the access to the whole range. So a caller without it
+        // deletes nothing.
+        let txn = context.store.txn().then(request(range)).or_else(request(rest.clone()));
+        context.run(txn).await?.delete(0)?.clone()
+    } else {
+        context.run(request(range)).await?
+    };
     let left = end.map(|start| match rest.end() {
         Some(end) => KeyRange::from(&start[..]..end),
         None => KeyRange::from(start..),
@@ -88,17 +96,23 @@ async fn delete_part(
     Ok((response, left))
 }
 
-/// Returns the key at which the part after the first one of `rest` begins, if there is such a part.
+/// Returns the start of the next part, or `None` if `rest` fits into one part.
 async fn find_part_end(
     context: &CallContext,
     whole: &KeyRange,
     rest: &KeyRange,
-    part_keys: usize,
+    part_keys: &mut usize,
 ) -> Result<Option<Bytes>> {
     if rest.single().is_some() {
         return Ok(None);
     }
-    let page = context.run(context.store.range(rest.clone()).keys_only().limit(part_keys)).await?;
+    let page = loop {
+        match context.run(context.store.range(rest.clone()).keys_only().limit(*part_keys)).await {
+            // So many long keys do not fit into the response to a client.
+            Err(error) if error.kind() == ErrorKind::TooLarge && *part_keys > 1 => *part_keys /= 2,
+            page => break page?,
+        }
+    };
     let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(None) };
 
     // A deletion that starts among reserved keys deletes them. So no part may start among those
@@ -121,7 +135,7 @@ mod tests {
     use super::*;
     use crate::api::Store;
     use crate::api::tests::fake::{FakeMode, fake_node};
-    use crate::error::{ErrorKind, WriteOutcome};
+    use crate::error::WriteOutcome;
 
     /// Keys of the application, between the reserved keys of two scopes and of the whole store.
     const KEYS: [&[u8]; 12] = [

@@ -31,8 +31,8 @@ const FETCHED_OVERHEAD_BYTES: usize = 160;
 /// Reads and buffers writes for a function of [`Store::transact`](crate::Store::transact).
 ///
 /// All reads see one state of the store, with the function's own writes applied to it. On a node
-/// they use the data of the member. On a client, the first read chooses that state, and each new key
-/// or range is a request: [`prefetch`](Self::prefetch) reads several keys with one.
+/// they use the data of the member. On a client, the first read chooses that state, and each new
+/// key or range is a request: [`prefetch`](Self::prefetch) reads several keys with one.
 ///
 /// After a read has failed, the attempt never commits: the function runs again if the state was
 /// compacted, and otherwise the request fails with the error of the read.
@@ -146,8 +146,8 @@ impl Transaction {
     /// Reads keys with one request, so that the function's later reads of them need none.
     ///
     /// A key counts as read only when the function reads or writes it. This call has no effect on a
-    /// node, whose reads need no request. A client remembers up to 16 MiB in each attempt, and sends
-    /// one request for each `max_txn_ops` keys.
+    /// node, whose reads need no request. A client remembers up to 16 MiB in each attempt, and
+    /// sends one request for each `max_txn_ops` keys.
     ///
     /// # Errors
     ///

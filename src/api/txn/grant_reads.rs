@@ -2,9 +2,9 @@
 
 use std::future::poll_fn;
 
-use super::{Op, OpResponse, TxnConverter, TxnRequest, TxnResponse, mismatch_error};
+use super::{Compare, Op, OpResponse, TxnConverter, TxnRequest, TxnResponse, mismatch_error};
 use crate::api::call::CallContext;
-use crate::api::{Get, GetResponse, RangeRead, RangeResponse, Store};
+use crate::api::{Fence, Get, GetResponse, RangeRead, RangeResponse, Store};
 use crate::error::{Error, Result};
 use crate::requests::Freshness;
 use crate::state_machine::txn::{OpCommand, TxnCommand, TxnCommandResponse};
@@ -110,15 +110,22 @@ impl GrantReads {
         self.converter.convert(results).await
     }
 
-    /// Runs the reads for an entry that has become a holder.
+    /// Runs the reads for an entry that has become a holder. The response has not `succeeded` if
+    /// that entry is gone, because the reads could then see the writes of the next holder.
     ///
     /// They need no quorum. The member has applied the entry, so its state is from the time of this
     /// call. It has also applied the release of the last holder, which has caused the grant.
-    pub(crate) async fn run(&self, context: &CallContext) -> Result<TxnResponse> {
+    pub(crate) async fn run(&self, entry: &Fence, context: &CallContext) -> Result<TxnResponse> {
         let freshness = Freshness { serializable: true, ..Freshness::default() };
         let store = self.converter.store.unfenced();
         let timeout = Some(context.request_timeout());
-        let mut request = TxnRequest::new(&store, Ok(self.txn.clone()), freshness, timeout);
+        let compares = [
+            Compare::create_revision(entry.key.clone()).equals(entry.token()),
+            Compare::lease(entry.key.clone()).equals(entry.session_ref.lease()),
+        ];
+        let txn = store.txn().when(compares).call.to_command();
+        let txn = txn.map(|txn| TxnCommand { success: self.txn.success.clone(), ..txn });
+        let mut request = TxnRequest::new(&store, txn, freshness, timeout);
         self.converter.response(poll_fn(|context| request.poll(context)).await?)
     }
 }

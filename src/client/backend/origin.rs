@@ -3,10 +3,10 @@
 //! In format 2, a client chooses the id of its first origin, and sends its first writes right after
 //! the request that opens it. Otherwise the cluster chooses the id, and the writes wait for it.
 //!
-//! A client gives an origin up only when no write with it can be applied any more. This ensures that
-//! a delayed write is never applied after the cleanup that was meant to undo it. The rejection of a
-//! write does not show that for a chosen origin, because the write may have overtaken the request.
-//! So the client repeats the request, whose response is final.
+//! A client gives an origin up only when no write with it can be applied any more. This ensures
+//! that a delayed write is never applied after the cleanup that was meant to undo it. The rejection
+//! of a write does not show that for a chosen origin, because the write may have overtaken the
+//! request. So the client waits for the response to that request, or repeats the request.
 
 use crate::base::format::Format;
 use crate::base::ids::Index;
@@ -24,6 +24,8 @@ enum OriginStage {
     /// The client requests an origin when a write needs it, but not before this time.
     Missing(Instant),
     Requested,
+    /// Like `Requested`, but a write has overtaken the request. Further writes wait.
+    Overtaken,
     Open(Index),
     /// The cluster has evicted the origin. Writes that use it may still be in flight.
     Evicted,
@@ -34,7 +36,10 @@ enum OriginStage {
 enum IdChooser {
     /// The client has not requested an origin yet.
     Undecided,
-    Client(ChosenOrigin),
+    Client {
+        origin: ChosenOrigin,
+        id: Index,
+    },
     Cluster,
 }
 
@@ -44,9 +49,9 @@ impl OriginKeeper {
     }
 
     /// Chooses the first origin, unless that is decided already.
-    pub(super) fn offer(&mut self, origin: ChosenOrigin) {
+    pub(super) fn offer(&mut self, origin: ChosenOrigin, name: &[u8]) {
         if self.chooser == IdChooser::Undecided {
-            self.chooser = IdChooser::Client(origin);
+            self.chooser = IdChooser::Client { origin, id: origin.id(name) };
         }
     }
 
@@ -68,8 +73,8 @@ impl OriginKeeper {
         }
         let frame = match self.chooser {
             // This member has not applied the rise of the format yet.
-            IdChooser::Client(_) if format < Format::SECOND => return None,
-            IdChooser::Client(origin) => ClientFrame::OpenChosenOrigin(origin),
+            IdChooser::Client { .. } if format < Format::SECOND => return None,
+            IdChooser::Client { origin, .. } => ClientFrame::OpenChosenOrigin(origin),
             IdChooser::Undecided | IdChooser::Cluster => {
                 self.chooser = IdChooser::Cluster;
                 ClientFrame::OpenOrigin
@@ -79,8 +84,13 @@ impl OriginKeeper {
         Some(frame)
     }
 
-    pub(super) fn on_opened(&mut self, id: Index) {
-        self.stage = OriginStage::Open(id);
+    pub(super) fn on_opened(&mut self, opened: Index) {
+        self.stage = OriginStage::Open(opened);
+        // The client has another name than at its first welcome, so its origin is out of reach.
+        if matches!(self.chooser, IdChooser::Client { id, .. } if id != opened) {
+            self.chooser = IdChooser::Cluster;
+            self.stage = OriginStage::Evicted;
+        }
     }
 
     /// Records that a request has failed, or that no write with an evicted origin is in flight.
@@ -91,18 +101,19 @@ impl OriginKeeper {
     /// Records that the cluster will never open the requested origin.
     pub(super) fn on_request_rejected(&mut self, retry_at: Instant) {
         self.stage = match std::mem::replace(&mut self.chooser, IdChooser::Cluster) {
-            IdChooser::Client(_) => OriginStage::Evicted,
+            IdChooser::Client { .. } => OriginStage::Evicted,
             IdChooser::Undecided | IdChooser::Cluster => OriginStage::Missing(retry_at),
         };
     }
 
-    /// Records that the cluster has not known the origin of a write.
+    /// Records that the cluster has rejected a write, because its origin is unknown.
     pub(super) fn on_write_rejected(&mut self) {
         self.stage = match (self.chooser, self.stage) {
-            (IdChooser::Client(_), OriginStage::Open(_)) => {
+            (IdChooser::Client { .. }, OriginStage::Open(_)) => {
                 OriginStage::Missing(Instant::default())
             }
-            (IdChooser::Client(_), stage) => stage,
+            (IdChooser::Client { .. }, OriginStage::Requested) => OriginStage::Overtaken,
+            (IdChooser::Client { .. }, stage) => stage,
             (IdChooser::Undecided | IdChooser::Cluster, _) => OriginStage::Evicted,
         };
     }
@@ -111,16 +122,59 @@ impl OriginKeeper {
     pub(super) fn id(&self) -> Option<Index> {
         match (self.stage, self.chooser) {
             (OriginStage::Open(id), _) => Some(id),
-            (OriginStage::Requested, IdChooser::Client(origin)) => Some(origin.id()),
+            (OriginStage::Requested, IdChooser::Client { id, .. }) => Some(id),
             _ => None,
         }
     }
 
     pub(super) fn is_requested(&self) -> bool {
-        self.stage == OriginStage::Requested
+        matches!(self.stage, OriginStage::Requested | OriginStage::Overtaken)
     }
 
     pub(super) fn is_evicted(&self) -> bool {
         self.stage == OriginStage::Evicted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ORIGIN: ChosenOrigin = ChosenOrigin { client: 7, since: Index::new(1) };
+
+    fn request(keeper: &mut OriginKeeper) -> Option<ClientFrame> {
+        keeper.request(Instant::default(), Format::SECOND, || true)
+    }
+
+    fn requested() -> OriginKeeper {
+        let mut keeper = OriginKeeper::new();
+        keeper.offer(ORIGIN, b"app");
+        assert_eq!(request(&mut keeper), Some(ClientFrame::OpenChosenOrigin(ORIGIN)));
+        assert_eq!(keeper.id(), Some(ORIGIN.id(b"app")));
+        keeper
+    }
+
+    #[test]
+    fn only_the_response_to_a_request_ends_a_chosen_origin() {
+        let mut keeper = requested();
+        keeper.on_write_rejected();
+        assert_eq!((keeper.id(), request(&mut keeper)), (None, None));
+        keeper.on_opened(ORIGIN.id(b"app"));
+        assert_eq!(keeper.id(), Some(ORIGIN.id(b"app")));
+
+        keeper.on_write_rejected();
+        keeper.offer(ChosenOrigin { since: Index::new(9), ..ORIGIN }, b"app");
+        assert_eq!(request(&mut keeper), Some(ClientFrame::OpenChosenOrigin(ORIGIN)));
+        keeper.on_request_rejected(Instant::default());
+        assert!(keeper.is_evicted());
+        keeper.request_again(Instant::default());
+        assert_eq!((request(&mut keeper), keeper.id()), (Some(ClientFrame::OpenOrigin), None));
+    }
+
+    #[test]
+    fn a_client_with_a_new_name_has_lost_its_origin() {
+        let mut keeper = requested();
+        keeper.on_opened(ORIGIN.id(b"renamed"));
+        assert!(keeper.is_evicted() && keeper.id().is_none());
     }
 }

@@ -438,9 +438,11 @@ impl ClientState {
                     && !limits.election_timeout.is_zero() =>
             {
                 cx.info.format = format;
-                cx.chooses_lease_ids = shortcuts.chooses_lease_ids;
-                if let Some((client, since)) = cx.info.client.zip(shortcuts.applied) {
-                    self.writes.origin.offer(ChosenOrigin { client, since });
+                cx.chooses_lease_ids = false;
+                if let Some((client, shortcuts)) = cx.info.client.zip(shortcuts.0) {
+                    cx.chooses_lease_ids = shortcuts.chooses_lease_ids;
+                    let origin = ChosenOrigin { client, since: shortcuts.applied };
+                    self.writes.origin.offer(origin, &shortcuts.name);
                 }
                 self.on_welcome(cluster, member, limits, clients);
             }

@@ -10,7 +10,7 @@ use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Revision, Term};
 use crate::base::members::MAX_NAME_BYTES;
 use crate::base::time::Instant;
-use crate::client::frame::{MemberFrame, MemberMessage, WelcomeShortcuts};
+use crate::client::frame::{MemberFrame, MemberMessage, Shortcuts, WelcomeShortcuts};
 use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::LinkStream;
 use crate::config::tokens_match;
@@ -82,10 +82,11 @@ impl ServedClient {
         self.presence.lock().report_connection();
         let BackendInfo { cluster, member, .. } = info;
         let clients = self.server.reported_clients();
-        let shortcuts = WelcomeShortcuts {
-            applied: (format >= Format::SECOND).then(|| self.local_data().applied()),
+        let shortcuts = WelcomeShortcuts((format >= Format::SECOND).then(|| Shortcuts {
+            name: self.name.clone(),
+            applied: self.local_data().applied(),
             chooses_lease_ids: self.owns_all_leases,
-        };
+        }));
         Ok(MemberMessage::Welcome { format, cluster, member, limits, clients, shortcuts })
     }
 }

@@ -57,7 +57,7 @@ use crate::api::call::{Call, CallContext};
 use crate::api::kv::write_error;
 #[cfg(feature = "serde")]
 use crate::api::typed::{Codec, TypedStore, decode_value, encode};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, WriteOutcome};
 use crate::state_machine::queue::{JobChange, JobCommand, check_directory};
 pub(super) use crate::state_machine::queue::{
     KeyCondition, KeyTerms, OrderingKeyBusy, SCHEDULED_PREFIX,
@@ -220,9 +220,7 @@ impl<T: ?Sized> Queue<T> {
                 // The batches grow, so that a short queue causes few writes that find nothing.
                 let writes = written.clamp(1, max_writes);
                 let clear = |_| change_jobs(&context, queue.clone(), JobChange::Clear);
-                // Wait for all writes, also after an error: a late one would delete newer jobs.
-                let results = join_all((0..writes).map(clear)).await;
-                if results.into_iter().collect::<Result<Vec<_>>>()?.contains(&false) {
+                if join_writes((0..writes).map(clear)).await?.contains(&false) {
                     return Ok(());
                 }
                 written += writes;
@@ -299,6 +297,20 @@ async fn change_jobs(context: &CallContext, queue: Bytes, change: JobChange) -> 
     match context.write(&Command::Job(JobCommand { queue, change })).await? {
         CommandResponse::Job(response) => Ok(response.has_changed()),
         other => Err(write_error("change of a job", other)),
+    }
+}
+
+/// Waits for all writes, also after an error, because a late one could delete newer jobs.
+///
+/// If the outcome of any write is unknown, so is the outcome of the error.
+async fn join_writes<T>(
+    writes: impl IntoIterator<Item: Future<Output = Result<T>>>,
+) -> Result<Vec<T>> {
+    let results = join_all(writes).await;
+    let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+    match errors.find(|error| error.outcome() == WriteOutcome::Unknown) {
+        Some(error) => Err(error.clone()),
+        None => results.into_iter().collect(),
     }
 }
 

@@ -5,7 +5,6 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 
 use super::{MAX_CONCURRENT_CLEARS, Queue, change_jobs};
 use crate::api::call::{Call, CallContext};
@@ -190,7 +189,7 @@ async fn delete_outcomes(context: &CallContext, queue: &Bytes, receipts: &[Bytes
             while change_jobs(context, queue.clone(), change()).await? {}
             Ok(())
         });
-        join_all(deletions).await.into_iter().collect::<Result<()>>()?;
+        super::join_writes(Vec::from_iter(deletions)).await?;
     }
     Ok(())
 }

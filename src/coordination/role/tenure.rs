@@ -243,8 +243,7 @@ where
 
     while let Some(stop) = control.start_tenure() {
         let started_at = store.now();
-        let open = open_session(control, &context);
-        let Ok(opened) = run_unless(stop.raised(), open).await else { break };
+        let Some(opened) = open_session(control, &context, &stop).await else { break };
         let (opened, entered) = match opened {
             Ok((session, entered)) => (Ok(session), entered),
             Err(error) => (Err(error), None),
@@ -318,23 +317,38 @@ where
     Ok(T::default())
 }
 
-/// Opens the session of a tenure, if possible together with its entry.
+/// Opens the session of a tenure, if possible together with its entry. Returns `None` after a stop.
 fn open_session<'a>(
     control: &'a RoleControl,
     context: &'a CallContext,
-) -> BoxFuture<'a, Result<(Session, Option<Entered>)>> {
+    stop: &'a StopSignal,
+) -> BoxFuture<'a, Option<Result<(Session, Option<Entered>)>>> {
     // The box keeps the code out of the host's crate.
     Box::pin(async move {
+        let store = &control.store;
         let RoleOptions { ttl, ends_on_crash, .. } = control.options();
         let terms =
             SessionTerms { ttl, is_tied: ends_on_crash, timeout: context.request_timeout() };
-        // The tenure itself reports an invalid name.
-        let Some(Ok(first)) = control.first_entry.get().map(|describe| describe()) else {
-            return Ok((terms.open(&control.store, None).await?, None));
-        };
         let choice = LeaseChoice::default();
-        let open = terms.open(&control.store, Some(&choice));
-        first.enter_with(context, &choice, open, Session::session_ref).await
+        let mut open = pin!(async {
+            // The tenure itself reports an invalid name.
+            let Some(Ok(first)) = control.first_entry.get().map(|describe| describe()) else {
+                return Ok((terms.open(store, None).await?, None));
+            };
+            let open = terms.open(store, Some(&choice));
+            first.enter_with(context, &choice, open, Session::session_ref).await
+        });
+        if let Ok(opened) = run_unless(stop.raised(), open.as_mut()).await {
+            return Some(opened);
+        }
+        // The entry may hold the role already, which the loop must release before it ends.
+        if choice.chosen().is_some()
+            && let Ok(Ok((session, entered))) = run_unless(contact_lost(store), open).await
+        {
+            drop(entered);
+            release(store, session).await;
+        }
+        None
     })
 }
 

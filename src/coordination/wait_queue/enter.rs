@@ -95,10 +95,16 @@ impl WaitQueue {
                 }
                 Ok(None) => names_taken += 1,
                 Err(error) if error.kind() == ErrorKind::Timeout && options.can_repeat() => {}
-                // Perhaps only the results of its reads were lost, so repeat the write without them.
+                // Perhaps only the results of its reads were lost, so repeat the write without
+                // them. A try must not find the entry of its first write.
                 Err(error)
-                    if counts_entries && may_have_lost_reads(&error) && options.can_repeat() =>
+                    if counts_entries
+                        && may_have_lost_reads(&error)
+                        && (options.can_repeat() || options.reads.is_some()) =>
                 {
+                    if options.is_try {
+                        Box::pin(self.store.wait_for_deletions(&self.directory)).await?;
+                    }
                     counts_entries = false;
                 }
                 // The write may have deleted the old entry, and no cleanup restores that entry.

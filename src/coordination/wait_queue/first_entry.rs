@@ -1,8 +1,8 @@
 //! Enters a wait queue in the commit that grants the session.
 //!
-//! The caller chooses the id of the lease, and submits the grant and the write of the entry together.
-//! They are ordinary writes. If anything goes wrong with the entry, the caller receives only the
-//! session, and enters the queue in the usual way, which also reports any error.
+//! The caller chooses the id of the lease, and submits the grant and the write of the entry
+//! together. They are ordinary writes. If anything goes wrong with the entry, the caller receives
+//! only the session, and enters the queue in the usual way, which also reports any error.
 
 use std::future::poll_fn;
 use std::pin::pin;

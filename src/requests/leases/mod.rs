@@ -93,8 +93,8 @@ pub struct LeaseAgent {
     openings_with_key: usize,
     /// Whether a [`LeaseWrite::LastTick`] is pending.
     awaits_last_tick: bool,
-    /// Whether the close has found a lease that it could not revoke immediately. The close must then
-    /// also wait for the deletions that are reported later.
+    /// Whether the close has found a lease that it could not revoke immediately. The close must
+    /// then also wait for the deletions that are reported later.
     has_unrevoked_lease: bool,
     /// The pending requests to end all sessions. Several callers can close a node at once.
     sessions_end: Vec<RequestId>,

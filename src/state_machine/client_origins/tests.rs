@@ -104,7 +104,7 @@ fn a_chosen_origin_is_never_opened_after_its_eviction_or_its_refusal() {
                 .push((["a", "b", "c"][rng.usize(..3)], ChosenOrigin { client: number, since }));
         }
         let (name, chosen) = requests[rng.usize(requests.len().saturating_sub(12)..)];
-        let id = chosen.id();
+        let id = chosen.id(name.as_bytes());
         let exists = origins.by_id.contains_key(&id);
         if exists && rng.bool() {
             origins.admit(&ClientStamp { origin: id, ..stamp(name, 0, 1) }, index);
@@ -122,10 +122,11 @@ fn a_chosen_origin_is_never_opened_after_its_eviction_or_its_refusal() {
 }
 
 #[test]
-fn a_chosen_origin_belongs_to_its_name() {
-    let mut origins = ClientOrigins::default();
+fn a_client_cannot_choose_the_id_of_another_name() {
     let chosen = ChosenOrigin { client: 7, since: Index::new(1) };
-    let mut open = |name| origins.open(name, Some(chosen), Index::new(2), MAX_ORIGINS, &mut 0);
-    assert_eq!(open(b"a"), CommandResponse::OriginOpened(chosen.id()));
-    assert_eq!(open(b"b"), CommandResponse::Rejected(Rejection::OriginUnknown));
+    let open = |name| {
+        ClientOrigins::default().open(name, Some(chosen), Index::new(2), MAX_ORIGINS, &mut 0)
+    };
+    assert_eq!(open(b"a"), CommandResponse::OriginOpened(chosen.id(b"a")));
+    assert_ne!(open(b"b"), open(b"a"));
 }

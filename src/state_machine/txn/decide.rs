@@ -6,7 +6,8 @@
 //!
 //! From format 2 on, the first key of a range decides a condition that every live key meets, such
 //! as `Compare::exists`. The format in the header of the command's entry counts, not that of the
-//! cluster. The cluster's format can rise between two steps, and a restore must repeat them alike.
+//! cluster. The cluster's format can rise between two steps, and a restore must repeat the same
+//! steps.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;

@@ -285,3 +285,86 @@ fn a_client_of_a_lagging_member_lists_the_current_jobs() {
     assert_eq!(Vec::from_iter(jobs.unwrap().into_iter().map(|job| job.id)), ["new"]);
     assert_eq!(old.unwrap(), None);
 }
+
+/// REC-106
+#[test]
+fn a_loop_that_stops_during_its_first_entry_releases_the_role_before_it_ends() {
+    let scenario = MemberScenario::in_zones(3, "");
+    for store in callers(&scenario) {
+        for moment in moments() {
+            let lead = store.election("e").lead("me", async |leader| {
+                leader.stopping().await;
+                Ok::<_, Error>(())
+            });
+            scenario.block_on(lead.until(scenario.clock().sleep(moment))).unwrap().unwrap();
+            assert_eq!(keys(&scenario), 0, "{moment:?}");
+        }
+    }
+}
+
+/// REC-105
+#[test]
+fn a_client_reads_nothing_for_a_lock_that_it_has_lost_since_the_grant() {
+    let scenario = MemberScenario::in_zones(3, "");
+    let [_, client] = callers(&scenario);
+    let other = scenario.store("a").unwrap();
+    let guard = other.lock("l").acquire().wait().unwrap();
+    let mut acquire = client.lock("l").acquire().then(client.get("k"));
+    for _ in 0..8 {
+        assert!((&mut acquire).now_or_never().is_none());
+        scenario.advance(HEARTBEAT);
+    }
+    guard.release().wait().unwrap();
+    scenario.advance(HEARTBEAT);
+    let all = other.range(KeyRange::all()).include_reserved().wait().unwrap();
+    other.delete(all.kvs[0].key()).wait().unwrap();
+    scenario.advance(HEARTBEAT);
+    assert_eq!(scenario.block_on(acquire).unwrap().unwrap_err().kind(), ErrorKind::Lost);
+}
+
+/// REC-105
+#[test]
+fn reads_that_are_too_large_for_a_client_fail_as_such_and_leave_the_lock_free() {
+    let scenario = MemberScenario::in_zones(3, "");
+    let [member, client] = callers(&scenario);
+    for number in 0..5 {
+        member.put(format!("large/{number}"), vec![7; 1 << 20]).wait().unwrap();
+    }
+    let large = || client.range(KeyRange::prefix("large/"));
+    let error = client.lock("l").try_acquire().then(large()).wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
+    let error = client.lock("l").acquire().then(large()).wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
+    assert!(member.lock("l").try_acquire().wait().unwrap().is_some());
+}
+
+/// KV-57
+#[test]
+fn a_client_deletes_long_keys_in_parts_only_with_the_access_to_all_of_them() {
+    let scenario = MemberScenario::in_zones(3, "");
+    let member = scenario.store("a").unwrap();
+    for batch in 0..30 {
+        let puts = (0..100).map(|number| Op::put(format!("app/{batch}/{number:02000}"), ""));
+        member.txn().then(puts).wait().unwrap();
+    }
+    let access = Access::none().read(KeyRange::all()).write(KeyRange::prefix("app/"));
+    let client = scenario.connect("client", access).wait().unwrap();
+    let error = client.delete("app/".."z").in_parts().wait().unwrap_err();
+    assert_eq!((error.kind(), keys(&scenario)), (ErrorKind::PermissionDenied, 3000));
+
+    let delete = client.delete(KeyRange::prefix("app/")).in_parts();
+    assert_eq!(delete.wait().unwrap().deleted, 3000);
+}
+
+/// KV-57
+#[test]
+fn the_timeout_of_a_blocking_deletion_applies_to_each_part() {
+    let scenario = MemberScenario::in_zones(3, "");
+    let member = scenario.store("a").unwrap();
+    for batch in 0..51 {
+        let puts = (0..100).map(|number| Op::put(format!("{batch}/{number}"), ""));
+        member.txn().then(puts).wait().unwrap();
+    }
+    let delete = member.delete(..).timeout(ONE_WAY * 4).in_parts();
+    assert_eq!(delete.wait().unwrap().deleted, 5100);
+}

@@ -59,3 +59,28 @@ fn a_change_copies_one_chunk_of_a_clone() {
     let chunks = map.chunks.iter().zip(&clone.chunks);
     assert_eq!(chunks.filter(|(one, other)| !Arc::ptr_eq(&one.entries, &other.entries)).count(), 1);
 }
+
+#[test]
+fn removing_the_first_keys_does_not_move_the_last_chunk() {
+    let mut map = SharedMap::default();
+    for key in 0..10_000 {
+        map.insert(key, ());
+    }
+    let last_chunk = |map: &SharedMap<usize, ()>| map.chunks.back().map(std::ptr::from_ref);
+    let before = last_chunk(&map);
+    // So few removals do not shrink the list of chunks.
+    for key in 0..1000 {
+        assert_eq!(map.remove(&key), Some(()));
+        assert_eq!(last_chunk(&map), before);
+    }
+}
+
+#[test]
+fn keys_below_the_first_key_are_found() {
+    let mut map = SharedMap::default();
+    for key in (0..1000).rev() {
+        assert!(map.insert(key, key));
+    }
+    assert_matches(&map, &(0..1000).map(|key| (key, key)).collect());
+    assert!((0..1000).all(|key| map.get(&key) == Some(&key)));
+}

@@ -40,15 +40,9 @@ impl StateMachine {
             (Command::Continue, Some(unfinished)) => {
                 unfinished.command.try_step(view, &state.attributes, max_keys, values);
             }
-            (Command::Put(_) | Command::Txn(_) | Command::ExtendedPut(_) |
-Command::Delete(_) | Command::Job(_) | Command::Claim(_) | Command::Revoke {
-.. } | Command::Renew { .. } | Command::Compact { .. } | Command::Announce(_)
-| Command::RaiseFormat { .. } | Command::ChangeMembers(_) |
-Command::FinishChange { .. } | Command::Grant { .. } | Command::Tick { .. } |
-Command::Continue | Command::SetAttributes(_) | Command::OpenOrigin { .. } |
-Command::OpenChosenOrigin { .. } | Command::CheckState | Command::Padding { ..
-} | Command::ProcessGone { .. } | Command::ProcessConnected { .. } |
-Command::WallTime { .. }, _) => {}
+            (Command::Put(_) | Command::ExtendedPut(_) | Command::Txn(_), _)
+            | (Command::Delete(_) | Command::Job(_) | Command::Claim(_), _)
+            | (Command::Revoke { .. } | Command::Renew { .. } | keyless_command!(), _) => {}
         }
         values.missing()
     }

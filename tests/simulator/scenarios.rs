@@ -256,7 +256,7 @@ fn sessions_outlive_a_long_deletion() {
     let sessions = [&scenario.leader, &one, &other]
         .map(|name| scenario.wait(scenario.store(name).session(SHORTEST)).unwrap());
     let guard = scenario.lock(&one, &sessions[1]);
-    for part in 0..4 {
+    for part in 0..16 {
         let puts = (0..125).map(|key| Op::put(format!("a/{part}/{key}"), "1"));
         let txn = scenario.store(&one).txn().then(puts.collect::<Vec<_>>());
         scenario.wait(txn.timeout(Duration::from_secs(60))).unwrap();
@@ -271,7 +271,7 @@ fn sessions_outlive_a_long_deletion() {
     while deleted.lock().is_none() {
         let polled = scenario.cluster.clock().now();
         let read = scenario.wait(scenario.store(&other).range(KeyRange::prefix("a/"))).unwrap();
-        assert!(read.count == 500 || deleted.lock().is_some() || read.count == 0, "{}", read.count);
+        assert!([2000, 0].contains(&read.count) || deleted.lock().is_some(), "{}", read.count);
         let took = scenario.cluster.clock().now() - polled;
         assert!(took < Duration::from_millis(100), "a read took {took:?}");
         assert_eq!(scenario.cluster.leader().as_ref(), Some(&scenario.leader));
@@ -284,7 +284,7 @@ fn sessions_outlive_a_long_deletion() {
     scenario.run(Duration::from_millis(100));
     let deleted = deleted.lock().take().unwrap().unwrap();
     let written = written.lock().take().unwrap().unwrap();
-    assert_eq!(deleted.deleted, 500);
+    assert_eq!(deleted.deleted, 2000);
     assert_eq!(written.header.revision, deleted.header.revision.next());
     scenario.cluster.settle().unwrap();
 }

@@ -107,6 +107,8 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/state_machine/queue/record.rs",
             "src/state_machine/queue/hand_over.rs",
             "src/state_machine/queue/workers.rs",
+            "src/state_machine/lease.rs",
+            "src/api/session_hold.rs",
             "src/api/transact/turn.rs",
             "src/api/typed/merge/text.rs",
             "src/requests/partial_reads.rs",

@@ -213,13 +213,14 @@ impl<T: ?Sized> Queue<T> {
         let queue = self.directory();
         Call::new(&self.store, async move |context| {
             let queue = queue?;
-            let context = context.concurrent();
+            let concurrent = context.concurrent();
             let max_writes = MAX_CONCURRENT_CLEARS.min(context.store.batch_len(queue.len()));
             let mut written = 0;
             loop {
                 // The batches grow, so that a short queue causes few writes that find nothing.
                 let writes = written.clamp(1, max_writes);
-                let clear = |_| change_jobs(&context, queue.clone(), JobChange::Clear);
+                let context = if writes == 1 { &context } else { &concurrent };
+                let clear = |_| change_jobs(context, queue.clone(), JobChange::Clear);
                 if join_writes((0..writes).map(clear)).await?.contains(&false) {
                     return Ok(());
                 }

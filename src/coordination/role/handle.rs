@@ -13,7 +13,6 @@ use crate::api::retry::{LoopErrors, LoopMonitor};
 use crate::api::{EndCause, SessionRef, StopCause, StopSignal, Store};
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
-use crate::base::sync::OnceLock;
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSlot;
 use crate::coordination::wait_queue::FirstEntry;
@@ -154,9 +153,9 @@ pub(in crate::coordination) struct RoleControl {
     pub(in crate::coordination) polls: Arc<PollMonitor>,
     /// Raised when the whole loop must stop.
     pub(in crate::coordination) loop_stop: StopSignal,
-    /// Describes the entry with which each tenure begins, if its role has one.
-    pub(super) first_entry:
-        OnceLock<Box<dyn Fn() -> crate::error::Result<FirstEntry> + Send + Sync>>,
+    /// Describes the entry with which each tenure begins, if its role has one. It is dropped at the
+    /// end of the loop, so that a [`RoleHandle`] keeps nothing alive that the function refers to.
+    pub(super) first_entry: Mutex<Option<Arc<DescribeEntry>>>,
     state: Mutex<RoleState>,
 }
 
@@ -231,7 +230,7 @@ impl RoleControl {
             monitor: LoopMonitor::new(store, label),
             polls,
             loop_stop: StopSignal::default(),
-            first_entry: OnceLock::new(),
+            first_entry: Mutex::default(),
             state: Mutex::default(),
         }
     }
@@ -316,8 +315,13 @@ pub(in crate::coordination) struct EndOnDrop(pub(in crate::coordination) Arc<Rol
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
+        // Drop the function without the lock, because that can wake tasks.
+        let first_entry = self.0.first_entry.lock().take();
+        drop(first_entry);
         self.0.state.lock().has_ended = true;
         self.0.polls.end();
         self.0.end_role("the loop was dropped");
     }
 }
+
+type DescribeEntry = dyn Fn() -> crate::error::Result<FirstEntry> + Send + Sync;

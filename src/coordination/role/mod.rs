@@ -325,7 +325,7 @@ where
         self,
         entry: impl Fn() -> crate::error::Result<FirstEntry> + Send + Sync + 'static,
     ) -> Self {
-        self.control.first_entry.get_or_init(|| Box::new(entry));
+        *self.control.first_entry.lock() = Some(Arc::new(entry));
         self
     }
 

@@ -331,8 +331,9 @@ fn open_session<'a>(
             SessionTerms { ttl, is_tied: ends_on_crash, timeout: context.request_timeout() };
         let choice = LeaseChoice::default();
         let mut open = pin!(async {
+            let describe = control.first_entry.lock().clone();
             // The tenure itself reports an invalid name.
-            let Some(Ok(first)) = control.first_entry.get().map(|describe| describe()) else {
+            let Some(Ok(first)) = describe.map(|describe| describe()) else {
                 return Ok((terms.open(store, None).await?, None));
             };
             let open = terms.open(store, Some(&choice));

@@ -103,7 +103,7 @@ fn a_chosen_origin_is_never_opened_after_its_eviction_or_its_refusal() {
             requests
                 .push((["a", "b", "c"][rng.usize(..3)], ChosenOrigin { client: number, since }));
         }
-        let (name, chosen) = requests[rng.usize(requests.len().saturating_sub(12)..)];
+        let (name, chosen) = requests[rng.usize(requests.len().saturating_sub(12)..requests.len())];
         let id = chosen.id(name.as_bytes());
         let exists = origins.by_id.contains_key(&id);
         if exists && rng.bool() {

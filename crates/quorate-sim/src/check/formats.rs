@@ -69,7 +69,7 @@ impl FormatChecker {
             return Ok(());
         }
         // A node that ends while it bootstraps has files in the format of its own new cluster.
-        let own = node.settings.agreed_formats.newest().min(FormatRange::SUPPORTED.newest());
+        let own = node.settings.agreed_formats.newest();
         let allowed =
             if self.scanned.contains_key(&node.id) { self.newest } else { self.newest.max(own) };
         let is_new = |path: &PathBuf| {

@@ -232,8 +232,8 @@ async fn join_group(probe: Probe) -> Result<()> {
 async fn transact(probe: Probe) -> Result<()> {
     let key = probe.key();
     probe.other.put(&key, "from another process").await?;
-    // A client does not learn of this write before its call.
-    let began = probe.cluster.clock().now();
+    // The members apply this write before the call, but a client does not learn of it.
+    let began = probe.rest().await;
     let one = probe.store.transact(async move |tx| {
         tx.get(&key).await?;
         tx.put(&key, "new")

@@ -132,7 +132,8 @@ fn a_runner_on_a_client_declares_200_schedules_within_two_seconds() {
 fn a_queue_of_100_000_jobs_is_cleared_within_five_seconds() {
     let cluster = SlowCluster::new(|config| config);
     let queue = cluster.client().queue("q");
-    cluster.fill(100_000, |_| queue.enqueue("").into());
+    let producer = cluster.follower().queue("q");
+    cluster.fill(100_000, |_| producer.enqueue("").into());
     cluster.assert_time("client, clearing 100,000 jobs", SECOND * 5, queue.clear());
     assert!(is_empty(&queue));
 }
@@ -182,7 +183,8 @@ fn a_client_reads_300_000_small_keys_in_few_round_trips() {
     let cluster = SlowCluster::new(|config| config);
     cluster.fill(KEYS, |number| Op::put(format!("k/{number:06}"), "value"));
     let client = cluster.client();
-    cluster.assert_time("client, chunks of 300,000 keys", ROUND_TRIP * 50, async move {
+    // The buffer of this connection takes 64 KiB in each round trip, and the keys have over 5 MB.
+    cluster.assert_time("client, chunks of 300,000 keys", ROUND_TRIP * 100, async move {
         let mut chunks = client.chunks(KeyRange::prefix("k/")).await?;
         let mut keys = 0;
         while let Some(chunk) = chunks.next().await {

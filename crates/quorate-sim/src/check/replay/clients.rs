@@ -62,7 +62,7 @@ pub struct ReplayedClient {
 struct ReplayedOrigin {
     name: Bytes,
     watermark: u64,
-    /// The value of [`ReplayedClients::uses`] when this origin was opened. Chosen ids have no order.
+    /// The value of [`ReplayedClients::uses`] when this origin was opened. Ids have no order.
     opened_at: u64,
     /// The value of [`ReplayedClients::uses`] when this origin was last opened or used.
     last_use: u64,

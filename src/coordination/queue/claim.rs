@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join;
+
 use super::consumer::Consumer;
 use super::job::Job;
 use super::listing::is_paused;
@@ -104,8 +106,10 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 
     /// Returns whether a job can be claimed. The result is linearizable.
     async fn has_job(&self, context: &CallContext) -> Result<bool> {
-        Ok(context.run(self.count_ready()?).await?.count > 0
-            && !is_paused(context, &self.scoped_directory()?).await?)
+        let directory = self.scoped_directory()?;
+        let ready = context.run(self.count_ready()?);
+        let (ready, is_paused) = try_join(ready, is_paused(context, &directory)).await?;
+        Ok(ready.count > 0 && !is_paused)
     }
 
     fn count_ready(&self) -> Result<RangeRead> {

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use super::MemberScenario;
 use super::round_trips::{ONE_WAY, SYNC, next_invoice};
 use quorate::internals::nanos;
-use quorate::queue::JobState;
-use quorate::schedule::Schedule;
+use quorate::queue::{JobState, Queue};
+use quorate::schedule::{Schedule, Schedules};
 use quorate::{Access, Compare, Error, KeyRange, Op, Result, Store};
 use quorate_sim::Cluster;
 
@@ -79,11 +79,13 @@ const ROWS: &[Row] = &rows![
     "joining a group, until another member sees it": join_group,
     "`transact` that reads one key, or prefetches its keys, and writes": transact,
     "`transact` that only reads one key": read_only_transact,
-    "enqueuing, changing or ending a job; pausing a queue": job_writes,
-    "`claim` or `try_claim` of a ready job": claims,
+    "enqueuing, changing or ending a job; pausing a queue; deleting a schedule": job_writes,
+    "`claim` of a ready job": claim,
+    "`try_claim` of a ready job": try_claim,
     "`info`, `list`, `counts` or `is_paused` of a queue": job_reads,
-    "the value of a job": job_value,
-    "declaring or changing a schedule": schedule_writes,
+    "the value of a job or an attribute": values,
+    "declaring one schedule": declaration,
+    "pausing, resuming or triggering a schedule": schedule_changes,
     "`get` or `list` of schedules": schedule_reads,
     "from the due time of a schedule to the start of its job": scheduled_job,
 ];
@@ -113,7 +115,6 @@ async fn reads(probe: Probe) -> Result<()> {
     probe.time(store.txn().then([Op::get(probe.key()), Op::get("other")])).await?;
     let _chunks = probe.time(store.chunks(KeyRange::prefix(probe.key()))).await?;
     probe.time(store.time_to_live(lease)).await?;
-    probe.time(store.attributes().get(probe.key())).await?;
     probe.time(store.election(probe.key()).leader()).await?;
     probe.time(store.group(probe.key()).members()).await?;
     probe.time(store.lock(probe.key()).contenders()).await?;
@@ -269,16 +270,27 @@ async fn job_writes(probe: Probe) -> Result<()> {
     probe.time(queue.claim().await?.fail("broken")).await?;
     probe.time(queue.cancel("bad")).await?;
     probe.time(queue.pause()).await?;
-    probe.time(queue.resume()).await.map(drop)
+    probe.time(queue.resume()).await?;
+    let schedules = declare(&probe).await?;
+    probe.time(schedules.delete("s")).await.map(drop)
 }
 
-async fn claims(probe: Probe) -> Result<()> {
+/// Returns a queue with a ready job. The session for claims is open.
+async fn queue_with_job(probe: &Probe) -> Result<Queue> {
     let queue = probe.store.queue(probe.key());
-    for _ in 0..3 {
-        queue.enqueue("").await?;
-    }
+    queue.enqueue("").await?;
+    queue.enqueue("").await?;
     queue.claim().await?.ack().await?;
-    probe.time(queue.claim()).await?.ack().await?;
+    Ok(queue)
+}
+
+async fn claim(probe: Probe) -> Result<()> {
+    let queue = queue_with_job(&probe).await?;
+    probe.time(queue.claim()).await?.ack().await.map(drop)
+}
+
+async fn try_claim(probe: Probe) -> Result<()> {
+    let queue = queue_with_job(&probe).await?;
     probe.time(queue.try_claim()).await?.unwrap().ack().await.map(drop)
 }
 
@@ -297,26 +309,34 @@ async fn job_reads(probe: Probe) -> Result<()> {
     job.ack().await.map(drop)
 }
 
-async fn job_value(probe: Probe) -> Result<()> {
+async fn values(probe: Probe) -> Result<()> {
     let queue = probe.store.queue(probe.key());
     queue.enqueue("value").id("job").await?;
-    probe.time(queue.value("job")).await.map(drop)
+    probe.time(queue.value("job")).await?;
+    probe.time(probe.store.attributes().get(probe.key())).await.map(drop)
 }
 
-async fn schedule_writes(probe: Probe) -> Result<()> {
-    let store = probe.store.scoped(probe.key());
-    let schedules = store.schedules().with_clock(|| UNIX_EPOCH);
-    probe.time(schedules.declare(Schedule::every("s", TTL, store.queue("q").enqueue("")))).await?;
-    probe.time(schedules.pause("s")).await?;
-    probe.time(schedules.resume("s")).await?;
-    probe.time(schedules.trigger("s")).await?;
-    probe.time(schedules.delete("s")).await.map(drop)
-}
-
-async fn schedule_reads(probe: Probe) -> Result<()> {
+/// Declares the schedule `s` in a new scope.
+async fn declare(probe: &Probe) -> Result<Schedules> {
     let store = probe.store.scoped(probe.key());
     let schedules = store.schedules().with_clock(|| UNIX_EPOCH);
     schedules.declare(Schedule::every("s", TTL, store.queue("q").enqueue(""))).await?;
+    Ok(schedules)
+}
+
+async fn declaration(probe: Probe) -> Result<()> {
+    probe.time(declare(&probe)).await.map(drop)
+}
+
+async fn schedule_changes(probe: Probe) -> Result<()> {
+    let schedules = declare(&probe).await?;
+    probe.time(schedules.pause("s")).await?;
+    probe.time(schedules.resume("s")).await?;
+    probe.time(schedules.trigger("s")).await.map(drop)
+}
+
+async fn schedule_reads(probe: Probe) -> Result<()> {
+    let schedules = declare(&probe).await?;
     probe.time(schedules.get("s")).await?;
     probe.time(schedules.list()).await.map(drop)
 }

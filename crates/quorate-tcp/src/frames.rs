@@ -20,7 +20,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::codec::{DecodedFrame, decode_frame, encode_length, invalid_data};
-use crate::queue::QueueReceiver;
+use crate::loan::Output;
+use crate::queue::{Next, QueueReceiver};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of unanswered pings that each side remembers.
@@ -95,9 +96,9 @@ pub(crate) async fn write_frame(
 pub(crate) async fn send_queue(
     queue: &mut QueueReceiver,
     mut pings: mpsc::Receiver<()>,
-    output: impl AsyncWrite + Unpin,
+    output: impl AsyncWrite + Send + Unpin + 'static,
 ) -> io::Result<()> {
-    let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
+    let mut output: Output = BufWriter::with_capacity(BUFFER_BYTES, Box::new(output));
     loop {
         let waiting = match pings.try_recv() {
             Ok(()) => Some(Bytes::new()),
@@ -107,12 +108,13 @@ pub(crate) async fn send_queue(
             frame
         } else {
             output.flush().await?;
-            tokio::select! {
-                Some(()) = pings.recv() => Bytes::new(),
-                envelope = queue.next() => match envelope {
-                    Some(envelope) => envelope,
-                    None => return Ok(()),
-                },
+            let pong = async { pings.recv().await.map(|()| Bytes::new()) };
+            let next;
+            (output, next) = queue.lend_until_next(output, pong).await;
+            match next {
+                Next::Frame(frame) => frame,
+                Next::Flush => continue,
+                Next::End => return output.flush().await,
             }
         };
         write_frame(&mut output, &frame).await?;
@@ -158,8 +160,12 @@ impl PendingPings {
 mod tests {
     use std::sync::Arc;
 
+    use futures_util::FutureExt;
+    use tokio::io::DuplexStream;
+    use tokio::task::{JoinHandle, yield_now};
+
     use super::*;
-    use crate::queue::queue;
+    use crate::queue::{QueueSender, queue};
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_connection_is_lost() {
@@ -189,8 +195,67 @@ mod tests {
         drop(sender);
         let (ping, pings) = mpsc::channel(1);
         ping.try_send(()).unwrap();
-        let mut output = Vec::new();
-        send_queue(&mut receiver, pings, &mut output).await.unwrap();
-        assert_eq!(output, b"\0\0\0\0\x08\0\0\0envelope");
+        let (output, mut input) = tokio::io::duplex(100);
+        send_queue(&mut receiver, pings, output).await.unwrap();
+        let mut sent = Vec::new();
+        input.read_to_end(&mut sent).await.unwrap();
+        assert_eq!(sent, b"\0\0\0\0\x08\0\0\0envelope");
+    }
+
+    /// Starts the task of a connection whose buffer has `capacity` bytes, and lets it become idle.
+    async fn idle_connection(
+        capacity: usize,
+    ) -> (QueueSender, FrameReader<DuplexStream>, JoinHandle<io::Result<()>>) {
+        let (sender, mut receiver) = queue(usize::MAX / 2, &Arc::default());
+        let (output, input) = tokio::io::duplex(capacity);
+        let pings = mpsc::channel(1).1;
+        let task = tokio::spawn(async move { send_queue(&mut receiver, pings, output).await });
+        yield_now().await;
+        (sender, FrameReader::new(input, 1 << 20), task)
+    }
+
+    #[tokio::test]
+    async fn only_a_small_envelope_needs_no_run_of_the_task() {
+        let (sender, mut reader, _task) = idle_connection(1 << 20).await;
+        sender.push("small".into());
+        assert_eq!(reader.next().now_or_never().unwrap().unwrap(), "small");
+        sender.push(vec![0; 5_000].into());
+        assert!(reader.next().now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn direct_and_queued_envelopes_arrive_whole_and_in_order() {
+        for capacity in [3, 100, 1 << 20] {
+            let mut rng = fastrand::Rng::with_seed(1);
+            let (sender, mut reader, _task) = idle_connection(capacity).await;
+            let mut in_transit = VecDeque::new();
+            for _ in 0..500 {
+                let envelope = Bytes::from(vec![rng.u8(..); [1, 50, 300, 5_000][rng.usize(..4)]]);
+                in_transit.push_back(envelope.clone());
+                sender.push(envelope);
+                if rng.bool() {
+                    for expected in in_transit.drain(..rng.usize(..=in_transit.len())) {
+                        assert_eq!(reader.next().await.unwrap(), expected);
+                    }
+                    yield_now().await;
+                }
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_direct_write_ends_the_task() {
+        let (sender, reader, task) = idle_connection(100).await;
+        drop(reader);
+        sender.push("envelope".into());
+        let error = timeout(MAX_SILENCE, task).await.unwrap().unwrap().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_connection_ends_with_its_task() {
+        let (_sender, mut reader, task) = idle_connection(100).await;
+        task.abort();
+        assert_eq!(reader.next().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -103,6 +103,7 @@ mod frames;
 #[cfg(feature = "http")]
 pub mod http;
 mod incoming;
+mod loan;
 mod logging;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;

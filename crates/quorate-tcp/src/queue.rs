@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
 use crate::counters::LaneCounters;
+use crate::loan::{Loan, Output};
 
 /// The bytes that each envelope counts toward the queue's limit in addition to its content. This
 /// also bounds the number of tiny envelopes.
@@ -21,14 +22,16 @@ pub(crate) fn queue(
     let (sender, receiver) = mpsc::unbounded_channel();
     let queued_bytes = Arc::new(AtomicUsize::new(0));
     let counters = Arc::clone(counters);
+    let loan = Arc::default();
     (
         QueueSender {
             sender,
             queued_bytes: Arc::clone(&queued_bytes),
             max_bytes,
             counters: Arc::clone(&counters),
+            loan: Arc::clone(&loan),
         },
-        QueueReceiver { receiver, queued_bytes, counters },
+        QueueReceiver { receiver, queued_bytes, counters, loan },
     )
 }
 
@@ -38,11 +41,19 @@ pub(crate) struct QueueSender {
     queued_bytes: Arc<AtomicUsize>,
     max_bytes: usize,
     counters: Arc<LaneCounters>,
+    loan: Arc<Loan>,
 }
 
 impl QueueSender {
-    /// Adds an envelope, or drops it if the queue is full. An empty queue accepts any envelope.
+    /// Writes a small envelope to an idle connection, and enqueues any other.
     pub(crate) fn push(&self, envelope: Bytes) {
+        if self.loan.write_or(&envelope, || self.enqueue(envelope.clone())) {
+            self.counters.sent_bytes.fetch_add(envelope.len() as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// Adds an envelope, or drops it if the queue is full. An empty queue accepts any envelope.
+    fn enqueue(&self, envelope: Bytes) {
         let cost = cost_of(&envelope);
         let queued = self.queued_bytes.fetch_add(cost, Ordering::Relaxed);
         let fits = queued == 0 || queued + cost <= self.max_bytes;
@@ -58,6 +69,7 @@ pub(crate) struct QueueReceiver {
     receiver: UnboundedReceiver<Bytes>,
     queued_bytes: Arc<AtomicUsize>,
     pub(crate) counters: Arc<LaneCounters>,
+    loan: Arc<Loan>,
 }
 
 impl QueueReceiver {
@@ -73,6 +85,24 @@ impl QueueReceiver {
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         let envelope = self.receiver.recv().await?;
         Some(self.take(envelope))
+    }
+
+    /// Like [`next`](Self::next), but lends the flushed `output` to the sender meanwhile.
+    ///
+    /// It also ends with the frame of `urgent`, or when the output needs a flush.
+    pub(crate) async fn lend_until_next(
+        &mut self,
+        output: Output,
+        urgent: impl Future<Output = Option<Bytes>>,
+    ) -> (Output, Next) {
+        let loan = Arc::clone(&self.loan);
+        let lent = loan.lend(output, || self.queued_bytes.load(Ordering::Relaxed) == 0);
+        let next = tokio::select! {
+            Some(frame) = urgent => Next::Frame(frame),
+            () = lent.needs_flush() => Next::Flush,
+            envelope = self.next() => envelope.map_or(Next::End, Next::Frame),
+        };
+        (lent.take_back(), next)
     }
 
     fn take(&self, envelope: Bytes) -> Bytes {
@@ -91,6 +121,14 @@ impl QueueReceiver {
         };
         tokio::time::timeout(time, discard).await.is_err()
     }
+}
+
+/// What the task of a connection must do next.
+pub(crate) enum Next {
+    Frame(Bytes),
+    Flush,
+    /// The sender was dropped.
+    End,
 }
 
 fn cost_of(envelope: &Bytes) -> usize {

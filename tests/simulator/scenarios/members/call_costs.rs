@@ -15,7 +15,8 @@ use quorate::schedule::{Schedule, Schedules};
 use quorate::{Access, Compare, Error, KeyRange, Op, Result, Store};
 use quorate_sim::Cluster;
 
-const MANUAL: &str = include_str!("../../../../docs/guides/zones-and-regions.md");
+const MANUAL: &str =
+    include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/zones-and-regions.md"));
 const TTL: Duration = Duration::from_secs(600);
 
 /// A tick or a renewal can delay a call by a sync, so the fastest of these runs counts.

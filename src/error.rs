@@ -283,7 +283,10 @@ impl Error {
 
     /// Sets the outcome to [`WriteOutcome::NotApplied`], for a write that is undone if it applies.
     pub(crate) fn without_effect(mut self) -> Self {
-        self.0.outcome = WriteOutcome::NotApplied;
+        if std::mem::replace(&mut self.0.outcome, WriteOutcome::NotApplied) == WriteOutcome::Unknown
+        {
+            self.add_note("if so, it is undone, and the call has no effect");
+        }
         self
     }
 

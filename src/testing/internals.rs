@@ -80,8 +80,8 @@ pub use crate::state_machine::{
     Attempt, EntryRole, KeyAge, QueueSummary, QueuedKeys, Turn, TurnQuery,
 };
 pub use crate::state_machine::{
-    COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits, Rejection,
-    Restriction, decode_proposal, decode_request, decode_sections,
+    COMMAND_HEADER_BYTES, ChosenOrigin, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
+    Rejection, Restriction, decode_proposal, decode_request, decode_sections,
 };
 pub use crate::storage::{
     DirLock, InitialContents, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId,

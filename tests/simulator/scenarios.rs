@@ -231,18 +231,13 @@ fn a_thousand_waiters_acquire_in_order() {
 /// LSE-15: A follower renews a new lease before it has applied the leader's grant.
 #[test]
 fn a_member_renews_a_lease_that_another_just_granted() {
-    let cluster = Builder::new(Seed::new(7)).members(2).build().unwrap();
-    let leader = cluster.wait_for_leader().unwrap();
-    cluster.run_for(Duration::from_secs(1)).unwrap();
-    let other = cluster.names().into_iter().find(|name| *name != leader).unwrap();
-    let store = cluster.store(&leader).unwrap();
-    let others = cluster.store(&other).unwrap();
-    let renewed = cluster.block_on(async move {
-        let granted = store.grant(TTL).await.unwrap();
-        let renewed = others.keep_alive(granted.id).await;
-        renewed.is_ok_and(|renewed| renewed.ttl == granted.ttl)
-    });
-    assert!(renewed.unwrap());
+    let scenario = Scenario::new();
+    let follower = &scenario.others[0];
+    scenario.cluster.isolate(follower).unwrap();
+    let granted = scenario.wait(scenario.store(&scenario.leader).grant(TTL)).unwrap();
+    scenario.cluster.heal();
+    let renewed = scenario.wait(scenario.store(follower).keep_alive(granted.id)).unwrap();
+    assert_eq!(renewed.ttl, granted.ttl);
 }
 
 /// LSE-12: A deletion takes several times the TTL of a session. Meanwhile, reads, renewals and the

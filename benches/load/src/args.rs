@@ -20,7 +20,7 @@ Workloads:
   watch-late cache-read group-join group-join-kept
   hot-counter hot-counter-burst hot-counter-locked overload
   acquire release next-invoice campaign lock-pass (with --via followers)
-  lease lease-expiry idle-sessions mutex jobs idle-jobs failover
+  long-delete lease lease-expiry idle-sessions mutex jobs idle-jobs failover
   lock-cycle lock-try lock-write lock-release-write one-lock-write one-lock-release-write
   lock-burst lock-timeouts lock-hand-over semaphore-hand-over election-hand-over
   shard-moves scheduled-runs waiting-schedules slow-jobs uneven-workers

@@ -91,6 +91,7 @@ impl Bench {
             "txn-cas" => self.compare_and_sets(),
             "transact" => self.transacts(),
             "delete" => self.deletes(),
+            "long-delete" => self.long_deletes(),
             "load" => self.load(),
             "watch-same" => self.watches("watch-same", true, None),
             "watch-distinct" => self.watches("watch-distinct", false, None),

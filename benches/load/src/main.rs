@@ -86,6 +86,7 @@ mod jobs;
 mod leases;
 mod locks;
 mod log_time;
+mod long_delete;
 mod machine;
 mod members;
 mod messages;

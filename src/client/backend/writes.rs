@@ -302,9 +302,14 @@ impl ClientWrites {
     pub(super) fn expire(&mut self, cx: &mut ClientContext) {
         for (owner, mut response) in self.pending.expire(cx) {
             if let Response::Failed(error) = &mut response {
-                let stage =
-                    if cx.route.is_some() { "its member: see that member's log" } else { "a link" };
-                error.add_note(format_args!("the client was waiting for {stage}"));
+                match cx.unavailability() {
+                    None => error.add_note("the client was waiting for its member: see its log"),
+                    // The error of a write that was never sent has the reason already.
+                    Some(reason) if error.outcome() == WriteOutcome::Unknown => {
+                        error.add_note(format_args!("the deadline passed {reason}"));
+                    }
+                    Some(_) => {}
+                }
             }
             self.complete(cx, owner, response);
         }

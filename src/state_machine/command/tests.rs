@@ -11,7 +11,6 @@ use crate::base::format::{Format, FormatRange};
 use crate::error::ErrorKind;
 use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, encoded};
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
-use crate::state_machine::KeyIdentity;
 use crate::state_machine::Restriction;
 use crate::state_machine::queue::{
     ClaimRef, JobAck, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy, SlotOffer,
@@ -22,6 +21,7 @@ use crate::state_machine::txn::OpCommand;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget, MAX_ITEMS};
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand, StopStage};
 use crate::state_machine::{Attempt, QueuedKeys};
+use crate::state_machine::{ChosenOrigin, KeyIdentity};
 use crate::testing::effort::proptest_cases;
 
 fn origin() -> Origin {
@@ -376,7 +376,7 @@ fn commands_match_their_fixture() {
     assert_fixture("commands", samples().iter().map(payload).chain(restrictions));
 }
 
-fn second_format_samples() -> [Command; 5] {
+fn second_format_samples() -> [Command; 6] {
     let job = NewJob { delay: 300, start_time: Some(1 << 40), ..NewJob::default() };
     let queue = ReservedKind::Queue.directory(b"q").unwrap();
     let returns_after = Some(Revision::new(9));
@@ -393,6 +393,10 @@ fn second_format_samples() -> [Command; 5] {
         Command::WallTime { time: 1 << 40 },
         Command::Claim(claim),
         Command::Job(reserve),
+        Command::OpenChosenOrigin {
+            name: "client".into(),
+            origin: ChosenOrigin { client: u64::MAX, since: Index::new(9) },
+        },
     ]
 }
 
@@ -412,7 +416,8 @@ fn a_command_of_format_2_is_invalid_in_format_1_unless_it_is_downgraded() {
     for command in second_format_samples() {
         assert_eq!(decode_command(payload(&command)), Ok((origin(), command.clone())));
         assert_eq!(decode_in_format_1(&command), Err(Malformed { what: "command format" }));
-        if command.properties().sender != AllowedSender::Leader {
+        // The leader and the link of a client choose these commands only in format 2.
+        if !matches!(command, Command::WallTime { .. } | Command::OpenChosenOrigin { .. }) {
             let downgraded = downgrade(&payload(&command), Format::FIRST);
             assert_eq!(header_format(&downgraded), Some(Format::FIRST));
             assert_eq!(decode_command(downgraded).unwrap().1.properties().format, Format::FIRST);

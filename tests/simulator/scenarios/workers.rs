@@ -96,6 +96,24 @@ impl Scenario {
 
 /// JOB-9
 #[test]
+fn one_job_costs_few_entries_however_many_claims_wait_behind_a_slow_link() {
+    let scenario = Scenario::new();
+    let follower = &scenario.others[0];
+    let queue = scenario.store(follower).queue("q");
+    let claims = Vec::from_iter((0..100).map(|_| scenario.start(queue.claim())));
+    scenario.run(SECOND);
+    scenario.set_delay(MILLISECOND * 120);
+    scenario.delay_syncs(follower, MILLISECOND * 120);
+    let before = scenario.applied_entries();
+    scenario.wait(scenario.store(&scenario.leader).queue("q").enqueue("")).unwrap();
+    scenario.run(SECOND);
+    let entries = scenario.applied_entries() - before;
+    assert!(entries <= 6, "{entries} entries");
+    assert_eq!(claims.iter().filter(|claim| claim.lock().is_some()).count(), 1);
+}
+
+/// JOB-9
+#[test]
 fn one_job_costs_few_entries_however_many_slots_wait_behind_a_slow_link() {
     for (count, is_remote) in sample(3, [(1, false), (1, true), (100, false), (100, true)]) {
         for is_handed_over in [false, true] {

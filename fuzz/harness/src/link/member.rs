@@ -20,10 +20,10 @@ use crate::input::CaseReader;
 use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
 use quorate::internals::{
-    ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, Command, CommandResponse,
-    EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream,
-    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Request, Response,
-    TRIAL_FORMAT, TurnQuery, TxnCommand, encode_lookup, read, wait,
+    ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChosenOrigin, ChunkQuery, ClientFrame, Command,
+    CommandResponse, EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity,
+    LinkStream, MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Request,
+    Response, TRIAL_FORMAT, TurnQuery, TxnCommand, encode_lookup, read, wait,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -248,6 +248,11 @@ impl ForgedClient {
                     timeout,
                     lookup: lookup(input).as_ref().and_then(encode_lookup),
                 }
+            }
+            14 => ClientFrame::TryWrite(self.write(input)),
+            15 => {
+                let since = Index::new(input.number());
+                ClientFrame::OpenChosenOrigin(ChosenOrigin { client: input.number(), since })
             }
             _ => ClientFrame::Write(self.write(input)),
         }

@@ -348,3 +348,18 @@ fn a_notice_needs_both_halves_of_a_joint_configuration() {
     assert_eq!(commits(), before);
     scenario.settle().unwrap();
 }
+
+#[test]
+fn the_writes_of_a_client_without_a_quorum_name_the_cause_and_their_effect() {
+    let scenario = MemberScenario::in_zones(3, "");
+    let client = scenario.client_on_each_member().remove("b").unwrap();
+    client.put("k", "v").wait().unwrap();
+    scenario.crash("a").unwrap();
+    scenario.crash("c").unwrap();
+    let put = client.put("k", "v").timeout(ELECTION * 10);
+    let (put, grant) = scenario.block_on(join(put, client.session(ELECTION * 60))).unwrap();
+    let text = put.unwrap_err().to_string();
+    assert!(text.contains("while no member served the client"), "{text}");
+    let text = grant.unwrap_err().to_string();
+    assert!(!text.contains("may have been applied") || text.contains("has no effect"), "{text}");
+}

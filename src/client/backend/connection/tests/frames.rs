@@ -119,7 +119,7 @@ fn the_frames_of_a_client_match_their_fixture() {
         ClientFrame::Ping { number: 1 },
         ClientFrame::OpenOrigin,
         ClientFrame::Goodbye,
-        ClientFrame::Write(write),
+        ClientFrame::Write(write.clone()),
         watch(true, false),
         watch(false, true),
         ClientFrame::Pull { id: 1 },
@@ -130,10 +130,14 @@ fn the_frames_of_a_client_match_their_fixture() {
     frames.extend(lookups().iter().map(|sample| lookup(encode_lookup(sample))));
     let encode = |frame: &ClientFrame| {
         assert_eq!(ClientFrame::decode(frame.encode()).as_ref(), Ok(frame));
-        let is_write = matches!(frame, ClientFrame::Write(_));
+        let is_write = matches!(frame, ClientFrame::Write(_) | ClientFrame::TryWrite(_));
         whole_frame(if is_write { Lane::Urgent } else { Lane::Bulk }, &frame.encode())
     };
     assert_fixture("client-frames", frames.iter().map(encode));
+
+    let origin = crate::state_machine::ChosenOrigin { client: 7, since: INDEX };
+    let frames = [ClientFrame::OpenChosenOrigin(origin), ClientFrame::TryWrite(write)];
+    assert_fixture_of(Format::SECOND, "client-frames", frames.iter().map(encode));
 }
 
 fn errors() -> Vec<Error> {

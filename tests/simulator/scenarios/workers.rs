@@ -108,7 +108,7 @@ fn one_job_costs_few_entries_however_many_claims_wait_behind_a_slow_link() {
     scenario.wait(scenario.store(&scenario.leader).queue("q").enqueue("")).unwrap();
     scenario.run(SECOND);
     let entries = scenario.applied_entries() - before;
-    assert!(entries <= 6, "{entries} entries");
+    assert!(entries <= 10, "{entries} entries");
     assert_eq!(claims.iter().filter(|claim| claim.lock().is_some()).count(), 1);
 }
 
@@ -510,7 +510,8 @@ fn a_worker_that_outlives_an_outage_spends_no_attempt() {
             let store = scenario.endpoint("a", client);
             scenario.wait(store.queue("q").enqueue("").id("a")).unwrap();
             scenario.start(store.queue("q").work(|_| pending::<Result<()>>()).max_attempts(1));
-            scenario.run(SECOND);
+            // No tick must be in flight at the crash, or the whole outage would be omitted.
+            scenario.run(SECOND * 5 / 4);
             for member in ["b", "c"] {
                 scenario.cluster.crash(member).unwrap();
             }

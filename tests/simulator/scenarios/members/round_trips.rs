@@ -357,9 +357,9 @@ fn the_writes_of_a_client_without_a_quorum_name_the_cause_and_their_effect() {
     scenario.crash("a").unwrap();
     scenario.crash("c").unwrap();
     let put = client.put("k", "v").timeout(ELECTION * 10);
-    let (put, grant) = scenario.block_on(join(put, client.session(ELECTION * 60))).unwrap();
+    let (put, acquire) = scenario.block_on(join(put, client.lock("l").try_acquire())).unwrap();
     let text = put.unwrap_err().to_string();
     assert!(text.contains("while no member served the client"), "{text}");
-    let text = grant.unwrap_err().to_string();
+    let text = acquire.unwrap_err().to_string();
     assert!(!text.contains("may have been applied") || text.contains("has no effect"), "{text}");
 }

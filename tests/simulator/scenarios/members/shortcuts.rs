@@ -317,8 +317,10 @@ fn a_client_reads_nothing_for_a_lock_that_it_has_lost_since_the_grant() {
     guard.release().wait().unwrap();
     scenario.advance(HEARTBEAT);
     let all = other.range(KeyRange::all()).include_reserved().wait().unwrap();
-    other.delete(all.kvs[0].key()).wait().unwrap();
-    scenario.advance(HEARTBEAT);
+    let delete = other.delete(all.kvs[0].key());
+    scenario.spawn(async move { drop(delete.await.unwrap()) });
+    // The member applies the deletion before the reads arrive, but the client does not know yet.
+    scenario.advance(ONE_WAY * 3 / 4);
     assert_eq!(scenario.block_on(acquire).unwrap().unwrap_err().kind(), ErrorKind::Lost);
 }
 

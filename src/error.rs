@@ -285,7 +285,7 @@ impl Error {
     pub(crate) fn without_effect(mut self) -> Self {
         if std::mem::replace(&mut self.0.outcome, WriteOutcome::NotApplied) == WriteOutcome::Unknown
         {
-            self.add_note("if so, it is undone, and the call has no effect");
+            self.add_note("if the write is applied, it is undone, so the call has no effect");
         }
         self
     }

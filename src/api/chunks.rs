@@ -221,8 +221,8 @@ impl ChunkedRead {
 
     /// Sets the maximum size of the keys and values in a chunk, in bytes. The default is 1 MiB.
     ///
-    /// A chunk contains at least one key, even if that exceeds the limit. On a client, a chunk has
-    /// at most 1 MiB.
+    /// A chunk contains at least one key, even if that exceeds the limit. On a client, the limit
+    /// is at most 1 MiB.
     pub fn chunk_bytes(mut self, bytes: usize) -> Self {
         self.call.method_mut().query.first.max_bytes = bytes;
         self

@@ -69,6 +69,8 @@ impl<'a> KeyVersions<'a> {
     ///
     /// That is the last version at or before `at`, unless it is a tombstone. If a revision changed
     /// the key several times, the last change counts.
+    // A range calls this for each key, and takes a tenth longer if it is not inlined.
+    #[inline]
     pub(in crate::mvcc) fn live_at(self, at: Revision) -> Option<&'a Record> {
         if self.slot.tag.main() <= at.get() {
             return self.newest_live();

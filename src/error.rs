@@ -283,10 +283,10 @@ impl Error {
 
     /// Sets the outcome to [`WriteOutcome::NotApplied`], for a write that is undone if it applies.
     pub(crate) fn without_effect(mut self) -> Self {
-        if std::mem::replace(&mut self.0.outcome, WriteOutcome::NotApplied) == WriteOutcome::Unknown
-        {
+        if self.0.outcome == WriteOutcome::Unknown {
             self.add_note("if the write is applied, it is undone, so the call has no effect");
         }
+        self.0.outcome = WriteOutcome::NotApplied;
         self
     }
 

@@ -40,9 +40,18 @@ impl StateMachine {
             (Command::Continue, Some(unfinished)) => {
                 unfinished.command.try_step(view, &state.attributes, max_keys, values);
             }
-            (Command::Put(_) | Command::ExtendedPut(_) | Command::Txn(_), _)
-            | (Command::Delete(_) | Command::Job(_) | Command::Claim(_), _)
-            | (Command::Revoke { .. } | Command::Renew { .. } | keyless_command!(), _) => {}
+            (
+                Command::Put(_)
+                | Command::ExtendedPut(_)
+                | Command::Txn(_)
+                | Command::Delete(_)
+                | Command::Job(_)
+                | Command::Claim(_)
+                | Command::Revoke { .. }
+                | Command::Renew { .. },
+                _,
+            ) => {}
+            (keyless_command!(), _) => {}
         }
         values.missing()
     }

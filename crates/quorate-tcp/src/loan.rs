@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufWriter};
@@ -52,12 +53,12 @@ impl LoanState {
 
 impl Loan {
     /// Writes `envelope` without blocking, or else calls `enqueue`. Returns true in the first case.
-    pub(crate) fn write_or(&self, envelope: &[u8], enqueue: impl FnOnce()) -> bool {
+    pub(crate) fn write_or(&self, envelope: Bytes, enqueue: impl FnOnce(Bytes)) -> bool {
         let mut state = self.state.lock();
         match &mut *state {
             LoanState::Idle(output) if envelope.len() <= MAX_DIRECT_BYTES => {
                 let write = async {
-                    write_frame(output, envelope).await?;
+                    write_frame(output, &envelope).await?;
                     output.flush().await
                 };
                 // The frame is in the buffer in any case. The task repeats a flush that must wait
@@ -71,7 +72,7 @@ impl Loan {
             _ => {
                 state.set_busy();
                 // The lock keeps `lend` from seeing the queue as empty before this.
-                enqueue();
+                enqueue(envelope);
                 false
             }
         }

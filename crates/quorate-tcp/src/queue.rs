@@ -47,8 +47,9 @@ pub(crate) struct QueueSender {
 impl QueueSender {
     /// Writes a small envelope to an idle connection, and enqueues any other.
     pub(crate) fn push(&self, envelope: Bytes) {
-        if self.loan.write_or(&envelope, || self.enqueue(envelope.clone())) {
-            self.counters.sent_bytes.fetch_add(envelope.len() as u64, Ordering::Relaxed);
+        let bytes = envelope.len() as u64;
+        if self.loan.write_or(envelope, |envelope| self.enqueue(envelope)) {
+            self.counters.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 

@@ -317,12 +317,15 @@ where
     Ok(T::default())
 }
 
+/// A new session, and its entry if the same commit has created it.
+type Opened = (Session, Option<Entered>);
+
 /// Opens the session of a tenure, if possible together with its entry. Returns `None` after a stop.
 fn open_session<'a>(
     control: &'a RoleControl,
     context: &'a CallContext,
     stop: &'a StopSignal,
-) -> BoxFuture<'a, Option<Result<(Session, Option<Entered>)>>> {
+) -> BoxFuture<'a, Option<Result<Opened>>> {
     // The box keeps the code out of the host's crate.
     Box::pin(async move {
         let store = &control.store;

@@ -69,22 +69,30 @@ impl<'a> KeyVersions<'a> {
     ///
     /// That is the last version at or before `at`, unless it is a tombstone. If a revision changed
     /// the key several times, the last change counts.
-    // A range calls this for each key, and takes a tenth longer if it is not inlined.
     #[inline]
     pub(in crate::mvcc) fn live_at(self, at: Revision) -> Option<&'a Record> {
         if self.slot.tag.main() <= at.get() {
             return self.newest_live();
         }
+        self.older_live_at(at)
+    }
+
+    // A range looks up each of its keys. With the rare cases apart, the usual one is inlined.
+    #[inline(never)]
+    fn older_live_at(self, at: Revision) -> Option<&'a Record> {
         let older = self.older.get(self.at)?;
         let visible = older.partition_point(|record| record.main() <= at);
         older.get(visible.checked_sub(1)?).filter(|record| !record.is_tombstone())
     }
 
     /// Returns the version that a read at `at` sees. `at` can be in the middle of a transaction.
+    #[inline]
     fn live_at_point(self, at: ReadPoint) -> Option<&'a Record> {
-        if at.changes == 0 {
-            return self.live_at(at.revision);
-        }
+        if at.changes == 0 { self.live_at(at.revision) } else { self.live_in_txn(at) }
+    }
+
+    #[inline(never)]
+    fn live_in_txn(self, at: ReadPoint) -> Option<&'a Record> {
         let next = at.revision.next();
         let changes = self.versions((next, 0));
         match changes.take_while(|record| record.position() < (next, at.changes)).last() {

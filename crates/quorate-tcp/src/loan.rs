@@ -34,7 +34,7 @@ enum LoanState {
     None,
     /// All earlier envelopes are written.
     Idle(Output),
-    /// An earlier envelope waits for the task, so later ones must queue behind it.
+    /// The task has yet to write an earlier envelope. Later ones are enqueued, to keep the order.
     Busy(Output),
 }
 

@@ -90,7 +90,7 @@ impl QueueReceiver {
 
     /// Like [`next`](Self::next), but lends the flushed `output` to the sender meanwhile.
     ///
-    /// It also ends with the frame of `urgent`, or when the output needs a flush.
+    /// It also returns when `urgent` yields a frame, or when the output needs a flush.
     pub(crate) async fn lend_until_next(
         &mut self,
         output: Output,

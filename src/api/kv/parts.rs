@@ -108,7 +108,7 @@ async fn find_part_end(
     }
     let page = loop {
         match context.run(context.store.range(rest.clone()).keys_only().limit(*part_keys)).await {
-            // So many long keys do not fit into the response to a client.
+            // A response to a client has a size limit, which a page of long keys can exceed.
             Err(error) if error.kind() == ErrorKind::TooLarge && *part_keys > 1 => *part_keys /= 2,
             page => break page?,
         }

@@ -1,6 +1,7 @@
 //! The queries on a loaded state.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -10,13 +11,22 @@ use bytes::Bytes;
 
 use super::options::ProgressMeter;
 use super::{ContenderKind, InspectedFiles, StateQuery, StateRow, StoredStatus};
-use crate::admin::view::{StateView, describe_owners};
+use crate::admin::view::{ROW_BYTES, StateView, describe_owners};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::Contender;
 use crate::error::Result;
 use crate::mvcc::{KeyRange, KeyValue};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{BackupVersion, StateMachine};
+
+/// The size of the first batch of values. It is small, so that a caller can stop early.
+const FIRST_BATCH_BYTES: usize = 64 << 10;
+
+/// The size of the largest batch of values. Each batch costs a pass over a backup file.
+const MAX_BATCH_BYTES: usize = 64 << 20;
+
+/// How many times larger a batch of values is than the previous one.
+const BATCH_GROWTH: usize = 8;
 
 /// The keys and the history of a stopped member or a backup: see [`super::Inspector::state`].
 ///
@@ -148,6 +158,61 @@ impl StoredState {
         at: Option<Revision>,
     ) -> Result<impl Iterator<Item = StoredKey>> {
         Ok(self.live(range.into(), at)?.map(|kv| StoredKey::new(&kv)))
+    }
+
+    /// Like [`keys`](Self::keys), but returns each key with its value.
+    ///
+    /// The iterator reads the values in growing batches of up to 64 MiB. For a backup, each batch
+    /// reads the file up to the last of its values.
+    ///
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?;
+    /// # let path = cluster.dir(0).with_file_name("backup");
+    /// # let node = cluster.node(0)?; let store = node.store();
+    /// store.put("tasks/1", "sweep").wait()?;
+    /// node.backup(&path).wait()?;
+    ///
+    /// let state = quorate::inspect::Inspector::open(&path)?.state()?;
+    /// let mut tasks = state.values(quorate::KeyRange::prefix("tasks/"), None)?;
+    /// assert_eq!(tasks.next().unwrap()?.value, "sweep");
+    /// # Ok::<(), quorate::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`keys`](Self::keys). If a value cannot be read, an error that names the key
+    /// takes its place, and the iterator continues. For a lost value, that error is
+    /// [`is_corrupt`](crate::Error::is_corrupt).
+    pub fn values(
+        &self,
+        range: impl Into<KeyRange>,
+        at: Option<Revision>,
+    ) -> Result<impl Iterator<Item = Result<BackupVersion>>> {
+        let mut keys = self.live(range.into(), at)?;
+        let mut batch_bytes = FIRST_BATCH_BYTES;
+        let batches = std::iter::from_fn(move || {
+            let mut batch = Vec::new();
+            let mut bytes = 0;
+            while bytes < batch_bytes
+                && let Some(kv) = keys.next()
+            {
+                bytes += kv.record().size() + ROW_BYTES;
+                batch.push(kv);
+            }
+            batch_bytes = MAX_BATCH_BYTES.min(batch_bytes * BATCH_GROWTH);
+            (!batch.is_empty()).then(|| self.read_batch(batch))
+        });
+        Ok(batches.flatten())
+    }
+
+    /// Reads the values of `batch` in the order of the files, and returns them ordered by key.
+    fn read_batch(&self, mut batch: Vec<KeyValue>) -> Vec<Result<BackupVersion>> {
+        batch.sort_by_key(|kv| kv.record().position());
+        let records = batch.iter().map(|kv| kv.record().clone()).collect();
+        let versions =
+            self.view.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)));
+        let by_key = BTreeMap::from_iter(batch.iter().map(KeyValue::key).zip(versions));
+        by_key.into_values().collect()
     }
 
     /// Returns the holders and waiters of all locks, semaphores and elections, by name and token.

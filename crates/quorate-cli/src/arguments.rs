@@ -4,16 +4,17 @@
 //! would show as alternatives. `#[group(skip)]` prevents that.
 
 use std::ffi::OsString;
+use std::num::NonZero;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, PossibleValuesParser, Resettable, TypedValueParser};
-use clap::{ArgAction, ArgGroup, Args, Parser, Subcommand, value_parser};
+use clap::{Arg, ArgAction, ArgGroup, Args, Parser, Subcommand, value_parser};
 use clap_complete::Shell;
 use quorate::config_text::{check_path, parse_duration, parse_number};
 use quorate::queue::JobState;
-use quorate::{ClusterId, LeaseId};
+use quorate::{ClusterId, LeaseId, Revision};
 use quorate_tcp::internals::parse_client_name;
 
 use crate::credentials::rotation::RotationStep;
@@ -21,13 +22,22 @@ use crate::queues::STATES;
 
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(86_400);
 
+/// The ids of the arguments in [`RangeOptions`].
+const RANGE_OPTIONS: [&str; 3] = ["prefix", "start", "end"];
+
 const NOTES: &str = "PATH is the data directory of a stopped member, or a backup file. No command \
 changes it.\nWithout PATH, a command uses the cluster at --endpoints, or else the replica in \
 ./.quorate.\n\
 To pass on a key or a name that a table prints with a backslash, add --escaped.\n\n\
 Exit code: 0 for success; 1 for corruption, an alarm, a \
 difference or something missing; 3 if the\nclient lacks a right; 4 if the cluster is unavailable; \
-5 if a change may have taken effect;\n2 for other errors.";
+5 if a change may have taken effect;\n6 if --if-revision or --if-absent has prevented a change; \
+2 for other errors.";
+
+const PUT_NOTES: &str = "A put detaches the key from its lease, so the key no longer \
+expires. With --if-revision, the key\nkeeps its lease.\n\n\
+Exit code: 6 if the condition is false, and nothing has changed; 5 if the put may have taken \
+effect.";
 
 const UNLOCK_NOTES: &str = "The holder may still be running. Its session and its other locks stay.";
 
@@ -43,6 +53,9 @@ pub(crate) struct Arguments {
     pub(crate) yes: bool,
     #[arg(long, global = true, help = r"Reads \xNN in arguments as a byte, and \\ as \")]
     pub(crate) escaped: bool,
+    /// Prints at most N rows of a listing
+    #[arg(long, global = true, value_name = "N", value_parser = parse_limit)]
+    pub(crate) limit: Option<NonZero<usize>>,
     #[command(flatten, next_help_heading = "Cluster")]
     pub(crate) cluster: ClusterOptions,
     #[command(subcommand)]
@@ -93,18 +106,12 @@ pub(crate) enum Command {
         #[command(flatten)]
         at: ReadRevision,
     },
-    /// Prints a key and its value
+    /// Prints a key or a range of keys, with values and revisions
     #[command(allow_missing_positional = true)]
-    Get {
-        #[command(flatten)]
-        state: StateSource,
-        key: OsString,
-        #[command(flatten)]
-        at: ReadRevision,
-        /// Prints only the value, and all of it
-        #[arg(long)]
-        raw: bool,
-    },
+    #[command(override_usage = "quorate get [OPTIONS] [PATH] <KEY|--prefix <KEY>>")]
+    // With a range, clap takes PATH for KEY. So `get::run` checks which options need PATH.
+    #[command(mut_args(without_requirements))]
+    Get(Get),
     /// Lists the versions of a key
     #[command(allow_missing_positional = true)]
     History {
@@ -127,7 +134,7 @@ pub(crate) enum Command {
     /// Writes a backup to the new file OUTPUT
     #[command(allow_missing_positional = true)]
     // A running member can salvage its state too.
-    #[command(mut_arg("salvage", |salvage| salvage.requires(Resettable::Reset)))]
+    #[command(mut_arg("salvage", without_requirements))]
     Backup {
         #[command(flatten)]
         state: StateSource,
@@ -138,19 +145,12 @@ pub(crate) enum Command {
     /// Writes a key
     // An `ArgGroup` would show the alternatives too, but clap prints groups before the key.
     #[command(override_usage = "quorate put [OPTIONS] <KEY> <VALUE|--stdin>")]
+    #[command(after_help = PUT_NOTES)]
     Put(Put),
     /// Deletes a key, or a range of keys
     #[command(group = ArgGroup::new("keys")
         .args(["key", "prefix", "start", "end"]).multiple(true).required(true))]
-    Delete {
-        /// Deletes 2,500 keys at a time, so that other writes continue; this is not atomic
-        #[arg(long)]
-        in_parts: bool,
-        #[command(flatten)]
-        empty: AllowEmpty,
-        #[command(flatten)]
-        keys: KeySelection,
-    },
+    Delete(Delete),
     /// Prints the changes of a key, of a range, or of all keys
     Watch {
         /// Begins at this revision
@@ -220,6 +220,25 @@ pub(crate) enum Command {
 }
 
 #[derive(Args)]
+pub(crate) struct Get {
+    #[command(flatten)]
+    pub(crate) state: StateSource,
+    #[arg(required_unless_present_any = RANGE_OPTIONS)]
+    pub(crate) key: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) range: RangeOptions,
+    #[command(flatten)]
+    pub(crate) at: ReadRevision,
+    /// Prints only the value, and all of it
+    #[arg(long, conflicts_with_all = RANGE_OPTIONS)]
+    pub(crate) raw: bool,
+    /// Writes the value to this new file, and prints the other fields
+    #[arg(long, value_name = "FILE", value_parser = path_to_write())]
+    #[arg(conflicts_with = "raw", conflicts_with_all = RANGE_OPTIONS)]
+    pub(crate) output: Option<PathBuf>,
+}
+
+#[derive(Args)]
 pub(crate) struct Put {
     pub(crate) key: OsString,
     // In a script, the standard input can be anything, such as a list that the script is reading.
@@ -229,8 +248,29 @@ pub(crate) struct Put {
     /// Reads the value from the standard input
     #[arg(long)]
     pub(crate) stdin: bool,
+    /// Writes only if the key's `mod_revision` is still N, and keeps its lease
+    #[arg(long, value_name = "N", value_parser = parse_mod_revision)]
+    pub(crate) if_revision: Option<Revision>,
+    /// Writes only if the key does not exist
+    #[arg(long, conflicts_with = "if_revision")]
+    pub(crate) if_absent: bool,
     #[command(flatten)]
     pub(crate) empty: AllowEmpty,
+}
+
+#[derive(Args)]
+pub(crate) struct Delete {
+    /// Deletes 2,500 keys at a time, so that other writes continue; this is not atomic
+    #[arg(long)]
+    pub(crate) in_parts: bool,
+    /// Deletes KEY only if its `mod_revision` is still N, and otherwise exits with 6
+    #[arg(long, value_name = "N", value_parser = parse_mod_revision)]
+    #[arg(conflicts_with = "in_parts", conflicts_with_all = RANGE_OPTIONS)]
+    pub(crate) if_revision: Option<Revision>,
+    #[command(flatten)]
+    pub(crate) empty: AllowEmpty,
+    #[command(flatten)]
+    pub(crate) keys: KeySelection,
 }
 
 #[derive(Subcommand)]
@@ -466,7 +506,7 @@ pub(crate) struct ReadRevision {
 /// One key, or a range of keys.
 #[derive(Args)]
 pub(crate) struct KeySelection {
-    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(conflicts_with_all = RANGE_OPTIONS)]
     pub(crate) key: Option<OsString>,
     #[command(flatten)]
     pub(crate) range: RangeOptions,
@@ -486,6 +526,12 @@ pub(crate) struct RangeOptions {
     pub(crate) end: Option<OsString>,
 }
 
+impl RangeOptions {
+    pub(crate) fn is_set(&self) -> bool {
+        self.prefix.is_some() || self.start.is_some() || self.end.is_some()
+    }
+}
+
 /// The flag of the commands that refuse empty arguments by default.
 #[derive(Args, Clone, Copy)]
 #[group(skip)]
@@ -502,6 +548,24 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
         Err(_) => Some(parse_duration(text)?),
     };
     timeout.filter(|timeout| TIMEOUTS.contains(timeout)).ok_or("it must be from 2s to 1d".into())
+}
+
+/// Refuses 0, which means "no rows" in some programs and "all rows" in others.
+fn parse_limit(text: &str) -> Result<NonZero<usize>, &'static str> {
+    parse_number(text).map_err(|_| "use a whole number from 1 on, or leave it out for all rows")
+}
+
+/// Refuses 0, which a script can pass by mistake after a failed read.
+fn parse_mod_revision(text: &str) -> Result<Revision, &'static str> {
+    match parse_number(text) {
+        Ok(0) => Err("no key has the revision 0: to create a key, use `put --if-absent`"),
+        Ok(number) => Ok(Revision::new(number)),
+        Err(_) => Err("use the key's mod_revision, a whole number that `get` prints"),
+    }
+}
+
+fn without_requirements(argument: Arg) -> Arg {
+    argument.requires(Resettable::Reset)
 }
 
 /// Refuses a mistyped path, at which a command would create files without an error.

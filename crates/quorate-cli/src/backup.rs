@@ -8,6 +8,7 @@ use quorate::Backup;
 
 use crate::arguments::StateSource;
 use crate::cluster::Cluster;
+use crate::new_file::NewFile;
 use crate::output::Output;
 use crate::{commands, rows};
 
@@ -19,20 +20,8 @@ pub(crate) fn run(
     out: &mut Output,
 ) -> Result<()> {
     ensure!(output != Path::new("-"), "a backup cannot go to the standard output: name a file");
-    let output = std::path::absolute(output)?;
-    let failed = || format!("cannot create {}", output.display());
-    ensure!(output.symlink_metadata().is_err(), "{} exists: choose a new name", output.display());
-    let dir = output.parent().unwrap_or(Path::new(".")).canonicalize().with_context(failed)?;
-    for input in source.path.iter().chain(&source.directory.wal_dir) {
-        let is_inside = input.canonicalize().is_ok_and(|input| dir.starts_with(input));
-        ensure!(!is_inside, "{} is inside the input: choose another directory", output.display());
-    }
-
-    // Start the temporary file's name with the output's name, so that the user recognizes the file
-    // if a signal ends the program and leaves it behind.
-    let name = output.file_name().unwrap_or_default();
-    let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
-    let file = file.with_context(failed)?;
+    let new = NewFile::create(output, source)?;
+    let file = &new.temporary;
     let mut ends_early = None;
     let written = if let Some(path) = &source.path {
         // Do not keep the loaded state beyond this block, because verifying the backup needs the
@@ -43,7 +32,7 @@ pub(crate) fn run(
     } else {
         cluster()?.on_node(out, |_, node| {
             let mut file = file.as_file();
-            file.set_len(0).and_then(|()| file.rewind()).with_context(failed)?;
+            file.set_len(0).and_then(|()| file.rewind()).with_context(|| new.failure())?;
             if options.salvage {
                 return Ok(Some(node.admin.salvage(file)?));
             }
@@ -57,13 +46,8 @@ pub(crate) fn run(
     }
     let rescue = written?;
 
-    file.as_file().sync_all().with_context(failed)?;
     let backup = Backup::read(file.path()).wait()?;
-    file.persist_noclobber(&output).map_err(|failure| failure.error).with_context(failed)?;
-    #[cfg(unix)]
-    std::fs::File::open(&dir).and_then(|dir| dir.sync_all()).with_context(|| {
-        format!("{} exists, but the sync of its directory has failed", output.display())
-    })?;
+    new.finish()?;
 
     out.record(rows::backup(&backup, rescue.as_ref(), ends_early));
     if rescue.is_some_and(|rescue| rescue.is_history_lost) {

@@ -6,11 +6,13 @@ use std::ops::ControlFlow;
 use anyhow::Result;
 use quorate::admin::OverviewList;
 use quorate::inspect::{StateQuery, StateRow};
-use quorate::{Bytes, Error, ErrorKind, LeaseId, Revision};
+use quorate::kv::DeleteResponse;
+use quorate::{Bytes, Error, ErrorKind, LeaseId, Op, Revision};
 
-use crate::arguments::{KeySelection, Put, SchedulesCommand};
+use crate::arguments::{Delete, KeySelection, Put, SchedulesCommand};
 use crate::batch::{BATCH_CALLS, run_together};
 use crate::cluster::Cluster;
+use crate::conditions::Condition;
 use crate::output::Field::Number;
 use crate::output::Output;
 use crate::rows;
@@ -45,21 +47,38 @@ pub(crate) fn put(
     if is_reserved(key) {
         out.confirm(format_args!("overwrite {}, a key of a lock or a similar type", escape(key)))?;
     }
-    let done = cluster.store(out)?.put(key, value).timeout(cluster.timeout).wait()?;
-    out.record(vec![("revision", Number(done.header.revision.get()))]);
+    let store = cluster.store(out)?;
+    let put = store.put(key, value);
+    let header = if let Some(revision) = arguments.if_revision {
+        // The repair of a value must not make an expiring key permanent.
+        let put = put.ignore_lease().into();
+        Condition::ModRevision(revision).guard(cluster, &store, key, put, out)?.header
+    } else if arguments.if_absent {
+        Condition::Absent.guard(cluster, &store, key, put.into(), out)?.header
+    } else {
+        put.timeout(cluster.timeout).wait()?.header
+    };
+    out.record(vec![("revision", Number(header.revision.get()))]);
     Ok(())
 }
 
 /// Deletes the selected keys. Returns whether there was a key to delete.
 pub(crate) fn delete(
     cluster: &Cluster,
-    keys: &KeySelection,
-    in_parts: bool,
+    Delete { keys, in_parts, if_revision, .. }: &Delete,
     decoder: Decoder,
     out: &mut Output,
 ) -> Result<bool> {
     let range = decoder.selection(keys)?;
     let store = cluster.store(out)?;
+    if let Some(revision) = *if_revision {
+        let key = range.single().expect("clap refuses --if-revision for a range");
+        out.confirm(format_args!("delete {} if its mod_revision is {revision}", escape(key)))?;
+        let delete = Op::delete(range.clone());
+        let done = Condition::ModRevision(revision).guard(cluster, &store, key, delete, out)?;
+        return Ok(print_deletion(done.delete(0)?, out));
+    }
+
     // Count the keys for the confirmation prompt. Continue without a count if permission is denied,
     // because a client may be allowed to delete keys but not to read them.
     let count = store.range(range.clone()).include_reserved().count_only().timeout(cluster.timeout);
@@ -80,10 +99,15 @@ pub(crate) fn delete(
         _ => out.confirm(format_args!("delete {range:?}"))?,
     }
     let delete = store.delete(range).timeout(cluster.timeout);
-    let done = if in_parts { delete.in_parts().wait() } else { delete.wait() }?;
+    let done = if *in_parts { delete.in_parts().wait() } else { delete.wait() }?;
+    Ok(print_deletion(&done, out))
+}
+
+/// Prints the result of a deletion. Returns whether it has deleted a key.
+fn print_deletion(done: &DeleteResponse, out: &mut Output) -> bool {
     let revision = Number(done.header.revision.get());
     out.record(vec![("deleted", Number(done.deleted)), ("revision", revision)]);
-    Ok(done.deleted > 0)
+    done.deleted > 0
 }
 
 /// Prints changes until the output is closed.

@@ -13,27 +13,34 @@ use quorate::inspect::{
 use quorate::{Index, Revision};
 
 use crate::arguments::{
-    Arguments, Command, Diff, DirectoryOptions, Files, Put, QueuesCommand, ReadRevision,
-    SchedulesCommand, StateSource, Unlock,
+    Arguments, Command, Delete, Diff, DirectoryOptions, Files, MembersCommand, Put, QueuesCommand,
+    ReadRevision, SchedulesCommand, StateSource, Unlock,
 };
 use crate::cluster::Cluster;
 use crate::output::{Output, SearchedKeys};
 use crate::values::Decoder;
-use crate::{backup, changes, credentials, dashboard, members, queues, rows, unlock};
+use crate::{backup, changes, credentials, dashboard, get, members, queues, rows, unlock};
 
 pub(crate) fn run(
     arguments: &Arguments,
     has_unread_escapes: bool,
     out: &mut Output,
 ) -> Result<bool> {
+    ensure!(
+        arguments.limit.is_none() || is_listing(&arguments.command),
+        "--limit applies only to a listing, such as `keys` or `get --prefix`"
+    );
     let mut hint = has_unread_escapes
         .then_some("the arguments count as typed: if a table has printed them, add --escaped");
     if let Some(hint) = hint.take_if(|_| !reports_misses(arguments)) {
         out.note(hint);
     }
     let is_clean = dispatch(arguments, out)?;
+    if let Some(limit) = arguments.limit.filter(|_| out.is_cut()) {
+        out.note(format_args!("the listing is cut at --limit {limit}: there are more rows"));
+    }
     let items = listed_items(&arguments.command);
-    if let Some(items) = items.filter(|_| !out.has_rows && !out.is_json) {
+    if let Some(items) = items.filter(|_| !out.has_rows() && !out.is_json) {
         let limit = match out.searched {
             SearchedKeys::All => "",
             SearchedKeys::Readable => " among the keys that this client may read",
@@ -41,7 +48,7 @@ pub(crate) fn run(
         };
         out.note(format_args!("there are no {items}{limit}"));
     }
-    let has_missed = !is_clean || (items.is_some() && !out.has_rows);
+    let has_missed = !is_clean || (items.is_some() && !out.has_rows());
     if let Some(hint) = hint.filter(|_| has_missed) {
         out.note(hint);
     }
@@ -58,20 +65,56 @@ fn reports_misses(arguments: &Arguments) -> bool {
         && matches!(
             arguments.command,
             Command::Keys { .. }
-                | Command::Get { .. }
+                | Command::Get(_)
                 | Command::History { .. }
                 | Command::Usage { .. }
-                | Command::Delete { .. }
+                | Command::Delete(Delete { if_revision: None, .. })
                 | Command::Unlock(_)
                 | Command::Schedules { .. }
                 | Command::Queues { command: Some(List { .. } | Retry(_) | Cancel(_)) }
         )
 }
 
+/// Returns whether a command only lists rows. No other command accepts `--limit`, so that a
+/// deletion cannot seem to be limited.
+fn is_listing(command: &Command) -> bool {
+    match command {
+        Command::Keys { .. }
+        | Command::History { .. }
+        | Command::Locks(_)
+        | Command::Usage { .. }
+        | Command::Clients
+        | Command::Dashboard
+        | Command::Groups
+        | Command::Shards
+        | Command::Verify(_)
+        | Command::Log { .. }
+        | Command::Diff(_) => true,
+        Command::Get(get) => get.range.is_set(),
+        Command::Members { command } => matches!(command, None | Some(MembersCommand::List)),
+        Command::Schedules { command } => matches!(command, None | Some(SchedulesCommand::List)),
+        Command::Queues { command } => {
+            use QueuesCommand::{Counts, List, Workers};
+            matches!(command, None | Some(Counts | Workers | List { .. }))
+        }
+        Command::Status(_)
+        | Command::Backup { .. }
+        | Command::Put(_)
+        | Command::Delete(_)
+        | Command::Watch { .. }
+        | Command::Bootstrap(_)
+        | Command::Unlock(_)
+        | Command::Revoke { .. }
+        | Command::Credentials(_)
+        | Command::Completions { .. } => false,
+    }
+}
+
 /// Returns what a command lists, for the message about an empty list.
 fn listed_items(command: &Command) -> Option<&'static str> {
     match command {
         Command::Keys { .. } | Command::Usage { .. } => Some("such keys"),
+        Command::Get(get) if get.range.is_set() => Some("such keys"),
         Command::Locks(_) => Some("held locks, semaphores or elections"),
         Command::Queues { command: None | Some(QueuesCommand::Counts) } => Some("queues"),
         Command::Queues { command: Some(QueuesCommand::Workers) } => Some("workers"),
@@ -86,7 +129,7 @@ fn listed_items(command: &Command) -> Option<&'static str> {
 fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
     let mut decoder = Decoder::new(arguments.escaped);
     if let Command::Put(Put { empty, .. })
-    | Command::Delete { empty, .. }
+    | Command::Delete(Delete { empty, .. })
     | Command::Unlock(Unlock { empty, .. }) = arguments.command
     {
         decoder = decoder.with(empty);
@@ -101,23 +144,17 @@ fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
         }
         Command::Keys { state, range, at } => {
             let keys = StateQuery::Keys(decoder.range(range)?, revision(at));
-            return query(&keys, state, cluster, false, out);
+            return list(&keys, state, cluster, out);
         }
-        Command::Get { state, key, at, raw } => {
-            let get = StateQuery::Get(decoder.bytes("KEY", key)?.into(), revision(at));
-            // Check this conflict by hand, because clap would miss a `--json` that comes before the
-            // subcommand.
-            ensure!(!(*raw && arguments.json), "--raw cannot be used with --json");
-            return query(&get, state, cluster, *raw, out);
-        }
+        Command::Get(arguments) => return get::run(arguments, cluster, decoder, out),
         Command::History { state, key } => {
             let history = StateQuery::History(decoder.bytes("KEY", key)?.into());
-            return query(&history, state, cluster, false, out);
+            return list(&history, state, cluster, out);
         }
-        Command::Locks(state) => return query(&StateQuery::Locks, state, cluster, false, out),
+        Command::Locks(state) => return list(&StateQuery::Locks, state, cluster, out),
         Command::Usage { state, range, depth } => {
             let usage = StateQuery::Usage(decoder.range(range)?, *depth);
-            return query(&usage, state, cluster, false, out);
+            return list(&usage, state, cluster, out);
         }
         Command::Verify(Files { path, directory }) => {
             return verify(&open(path, directory, false, out)?, out);
@@ -130,9 +167,7 @@ fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
         Command::Backup { state, output } => backup::run(state, output, cluster, out)?,
         Command::Credentials(arguments) => credentials::run(arguments, out)?,
         Command::Put(arguments) => changes::put(&cluster()?, arguments, decoder, out)?,
-        Command::Delete { keys, in_parts, .. } => {
-            return changes::delete(&cluster()?, keys, *in_parts, decoder, out);
-        }
+        Command::Delete(arguments) => return changes::delete(&cluster()?, arguments, decoder, out),
         Command::Watch { revision, keys } => {
             changes::watch(&cluster()?, keys, revision.map(Revision::new), decoder, out)?;
         }
@@ -181,60 +216,59 @@ pub(crate) fn overview(
     Ok(overview)
 }
 
-/// Runs a query on a directory, a backup or a cluster.
-fn query(
+/// Prints the results of a query. Returns false if a value is lost, or if a key has no history.
+fn list(
     query: &StateQuery,
-    StateSource { source, options }: &StateSource,
+    state: &StateSource,
     cluster: impl FnOnce() -> Result<Cluster>,
-    is_raw: bool,
     out: &mut Output,
 ) -> Result<bool> {
-    let is_get = matches!(query, StateQuery::Get(..));
-    let mut exists = false;
     let mut is_intact = true;
-    let mut print = |out: &mut Output, row| {
-        exists = true;
-        let mut is_open = true;
-        match row {
-            StateRow::Version(version) if is_raw => out.write(&version.value),
-            StateRow::Version(version) if is_get => out.record(rows::version(&version)),
-            StateRow::Version(version) => is_open = out.row(rows::version(&version)),
-            StateRow::Key(key) => is_open = out.row(rows::key(&key)),
-            StateRow::Lock(entry) => is_open = print_lock(out, &entry),
-            StateRow::Usage(usage) => is_open = out.row(rows::usage(&usage)),
+    visit_rows(query, state, cluster, out, |out, row| {
+        let is_open = match row {
+            StateRow::Version(version) => out.row(rows::version(&version)),
+            StateRow::Key(key) => out.row(rows::key(&key)),
+            StateRow::Lock(entry) => print_lock(out, &entry),
+            StateRow::Usage(usage) => out.row(rows::usage(&usage)),
             StateRow::Lost(error) => {
                 is_intact = false;
                 out.note(error);
+                true
             }
-        }
+        };
         if is_open { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    };
+    })?;
+
+    if matches!(query, StateQuery::History(_)) && is_intact && !out.has_rows() {
+        out.note("the key has no stored version");
+        return Ok(false);
+    }
+    Ok(is_intact)
+}
+
+/// Calls `visit` with each result of a query on a directory, a backup or a cluster.
+pub(crate) fn visit_rows(
+    query: &StateQuery,
+    StateSource { source, options }: &StateSource,
+    cluster: impl FnOnce() -> Result<Cluster>,
+    out: &mut Output,
+    mut visit: impl FnMut(&mut Output, StateRow) -> ControlFlow<()>,
+) -> Result<()> {
     match &source.path {
         Some(path) => {
             let state = load(path, &source.directory, options.salvage, out)?;
-            state.query(query, |row| print(out, row))?;
+            Ok(state.query(query, |row| visit(out, row))?)
         }
-        None => cluster()?.query(query, out, print)?,
+        None => cluster()?.query(query, out, visit),
     }
-
-    let if_missing = match query {
-        StateQuery::Get(..) => Some("the key does not exist"),
-        StateQuery::History(_) => Some("the key has no stored version"),
-        _ => None,
-    };
-    let missing = if_missing.filter(|_| !exists);
-    if let Some(text) = missing {
-        out.note(text);
-    }
-    Ok(is_intact && missing.is_none())
 }
 
-/// Adds the row of a holder or a waiter. Returns `false` if the output is closed.
+/// Adds the row of a holder or a waiter. Returns `false` if the output is closed or cut.
 pub(crate) fn print_lock(out: &mut Output, entry: &LockEntry) -> bool {
     if out.is_json { out.row(rows::lock(entry)) } else { out.narrow_row(rows::brief_lock(entry)) }
 }
 
-fn revision(at: &ReadRevision) -> Option<Revision> {
+pub(crate) fn revision(at: &ReadRevision) -> Option<Revision> {
     at.revision.map(Revision::new)
 }
 

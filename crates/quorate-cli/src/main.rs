@@ -11,9 +11,12 @@ mod batch;
 mod changes;
 mod cluster;
 mod commands;
+mod conditions;
 mod credentials;
 mod dashboard;
+mod get;
 mod members;
+mod new_file;
 mod output;
 mod queues;
 mod rows;
@@ -27,6 +30,7 @@ use clap::{CommandFactory, FromArgMatches};
 use quorate::{ErrorKind, WriteOutcome};
 
 use self::arguments::Arguments;
+use self::conditions::FalseCondition;
 use self::output::Output;
 
 /// The exit code for corruption, an alarm, a difference or something missing.
@@ -35,6 +39,7 @@ const FAILURE: u8 = 2;
 const DENIED: u8 = 3;
 const UNAVAILABLE: u8 = 4;
 const UNKNOWN_OUTCOME: u8 = 5;
+const FALSE_CONDITION: u8 = 6;
 
 fn main() -> ExitCode {
     let matches = match Arguments::command().try_get_matches() {
@@ -42,7 +47,7 @@ fn main() -> ExitCode {
         Err(help) if !help.use_stderr() => help.exit(),
         Err(error) => {
             // A note shows the control characters of a wrong value, which can be its only fault.
-            let mut out = Output::new(false, false);
+            let mut out = Output::new(false, false, None);
             for line in error.to_string().split_terminator('\n') {
                 out.note(line);
             }
@@ -50,7 +55,7 @@ fn main() -> ExitCode {
         }
     };
     let arguments = Arguments::from_arg_matches(&matches).expect("clap has checked the arguments");
-    let mut out = Output::new(arguments.json, arguments.yes);
+    let mut out = Output::new(arguments.json, arguments.yes, arguments.limit);
     let result = commands::run(&arguments, values::has_unread_escapes(&matches), &mut out);
     let finished = out.finish();
     // An error of the command takes precedence over an error of the output.
@@ -67,6 +72,7 @@ fn main() -> ExitCode {
                 Some(error) if error.outcome() == WriteOutcome::Unknown => UNKNOWN_OUTCOME,
                 Some(error) if error.is_corrupt() => FINDING,
                 Some(error) if error.kind() == ErrorKind::PermissionDenied => DENIED,
+                _ if error.is::<FalseCondition>() => FALSE_CONDITION,
                 _ if cluster::can_retry(&error) => UNAVAILABLE,
                 _ => FAILURE,
             })

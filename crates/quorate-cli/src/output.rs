@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::num::NonZero;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use comfy_table::{ContentArrangement, Table, presets};
@@ -97,7 +98,10 @@ pub(crate) enum SearchedKeys {
 
 pub(crate) struct Output {
     pub(crate) is_json: bool,
-    pub(crate) has_rows: bool,
+    /// The number of rows that the command has added, including those beyond the limit.
+    row_count: usize,
+    /// The maximum number of printed rows.
+    max_rows: usize,
     pub(crate) searched: SearchedKeys,
     /// Whether the user has agreed to all destructive changes in advance.
     is_confirmed: bool,
@@ -114,12 +118,13 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) fn new(is_json: bool, is_confirmed: bool) -> Self {
+    pub(crate) fn new(is_json: bool, is_confirmed: bool, limit: Option<NonZero<usize>>) -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
         let bar = bar.with_finish(ProgressFinish::AndClear);
         Self {
             is_json,
-            has_rows: false,
+            row_count: 0,
+            max_rows: limit.map_or(usize::MAX, NonZero::get),
             searched: SearchedKeys::All,
             is_confirmed,
             lines: String::new(),
@@ -150,9 +155,26 @@ impl Output {
         }
     }
 
-    /// Adds a row. Returns `false` if the output is closed.
+    pub(crate) fn has_rows(&self) -> bool {
+        self.row_count > 0
+    }
+
+    /// Returns whether the limit has left out a row.
+    pub(crate) fn is_cut(&self) -> bool {
+        self.row_count > self.max_rows
+    }
+
+    /// Returns how many more rows are worth reading. One row beyond the limit shows the cut.
+    pub(crate) fn wanted_rows(&self) -> usize {
+        self.max_rows.saturating_add(1).saturating_sub(self.row_count)
+    }
+
+    /// Adds a row. Returns `false` if the output is closed, or if the row is beyond the limit.
     pub(crate) fn row(&mut self, row: Row) -> bool {
-        self.has_rows = true;
+        self.row_count += 1;
+        if self.is_cut() {
+            return false;
+        }
         if self.is_json {
             // JSON leaves some control characters unescaped, which a terminal would interpret. They
             // occur only inside strings, so they can be escaped here.
@@ -229,7 +251,7 @@ impl Output {
         self.table.add_row(cells);
     }
 
-    /// Adds rows until the output is closed. Returns whether `rows` had any item.
+    /// Adds rows until the output is closed or cut. Returns whether `rows` had any item.
     pub(crate) fn rows(&mut self, rows: impl IntoIterator<Item = Row>) -> bool {
         let mut rows = rows.into_iter().peekable();
         let has_rows = rows.peek().is_some();
@@ -245,10 +267,10 @@ impl Output {
     /// Adds the result of a command that has only one row. In a table, each field gets its own
     /// line.
     pub(crate) fn record(&mut self, row: Row) {
-        self.has_rows = true;
         if self.is_json {
             self.row(row);
         } else {
+            self.row_count += 1;
             self.table
                 .add_rows(row.iter().map(|(name, field)| [(*name).to_owned(), field.to_text()]));
         }

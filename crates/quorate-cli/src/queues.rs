@@ -52,7 +52,11 @@ pub(crate) fn run(
         QueuesCommand::List { queue, state } => {
             let queue = open(cluster, queue, decoder, out)?;
             for state in state.map_or(STATES.to_vec(), |state| vec![state]) {
-                for_each_job(&queue, state, timeout, |job| out.row(rows::job(job)))?;
+                if out.is_cut() {
+                    break;
+                }
+                let page_jobs = out.wanted_rows().min(PAGE_JOBS);
+                for_each_job(&queue, state, page_jobs, timeout, |job| out.row(rows::job(job)))?;
             }
         }
         QueuesCommand::Clear { queue, outcomes: true } => {
@@ -128,7 +132,7 @@ fn change_jobs(
     if jobs.all {
         let state = wanted.unwrap_or(JobState::Dead);
         wanted = Some(state);
-        for_each_job(queue, state, timeout, |job| {
+        for_each_job(queue, state, PAGE_JOBS, timeout, |job| {
             if is_retry && job.is_superseded {
                 out.note(format_args!("{} {}", escape(job.id.as_bytes()), retry_obstacle(job)));
             } else {
@@ -261,13 +265,14 @@ fn retry_obstacle(job: &JobInfo) -> &'static str {
 fn for_each_job(
     queue: &Queue,
     state: JobState,
+    page_jobs: usize,
     timeout: Duration,
     mut visit: impl FnMut(&JobInfo) -> bool,
 ) -> Result<()> {
-    let mut page = queue.list(state).limit(PAGE_JOBS).timeout(timeout).wait()?;
-    while page.iter().all(&mut visit) && page.len() == PAGE_JOBS {
-        let last = &page[PAGE_JOBS - 1];
-        page = queue.list(state).limit(PAGE_JOBS).after(&last.id).timeout(timeout).wait()?;
+    let mut page = queue.list(state).limit(page_jobs).timeout(timeout).wait()?;
+    while page.iter().all(&mut visit) && page.len() == page_jobs {
+        let last = &page[page_jobs - 1];
+        page = queue.list(state).limit(page_jobs).after(&last.id).timeout(timeout).wait()?;
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use quorate::schedule::Schedule;
 use quorate::{Access, Config, LocalNetwork, Node, Store};
 use quorate_tcp::{ClientListener, serve_clients_without_tls};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -301,4 +302,192 @@ fn an_unset_variable_selects_no_lock() {
     let member = Member::start("a");
     member.check(&["unlock", "", "--yes"], 2, "NAME is empty");
     member.check(&["unlock", "", "--yes", "--allow-empty"], 1, r#""" has no holder"#);
+}
+
+fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[test]
+fn a_repair_does_not_overwrite_a_concurrent_change() {
+    let member = Member::start("a");
+    let file = |name| member.root.path().join(name);
+    let read = |name| {
+        let fields =
+            &json_lines(&member.check(&["get", "k", "--output", name, "--json"], 0, ""))[0];
+        assert!(fields.get("value").is_none(), "{fields}");
+        fields["mod_revision"].to_string()
+    };
+    member.store.put("k", b"\xff\0\x1b\n".to_vec()).wait().unwrap();
+    let stale = read("first");
+    assert_eq!(fs::read(file("first")).unwrap(), b"\xff\0\x1b\n");
+
+    let current = member.store.put("k", "concurrent").wait().unwrap().header.revision;
+    fs::write(file("input"), b"\xfe repaired\n").unwrap();
+    let cause = format!("has mod_revision {current}, and not {stale}");
+    assert_eq!(member.check(&["put", "k", "--stdin", "--if-revision", &stale], 6, &cause), "");
+    let json = member.check(&["put", "k", "v", "--if-revision", &stale, "--json"], 6, &cause);
+    assert_eq!(json_lines(&json), [json!({ "mod_revision": current.get() })]);
+    assert_eq!(member.store.get("k").wait().unwrap().header.revision, current);
+
+    // The first file has the operator's edits by now.
+    member.check(&["get", "k", "--output", "first"], 2, "exists");
+    assert_eq!(fs::read(file("first")).unwrap(), b"\xff\0\x1b\n");
+    let fresh = format!(" {}\r", read("second"));
+    let json = member.check(&["put", "k", "--stdin", "--if-revision", &fresh, "--json"], 0, "");
+    assert_eq!(json_lines(&json), [json!({ "revision": current.get() + 1 })]);
+    assert_eq!(member.value("k").unwrap(), b"\xfe repaired\n");
+
+    member.check(&["get", "missing", "--output", "third"], 1, "does not exist");
+    assert_eq!(fs::read_dir(member.root.path()).unwrap().count(), 4, "a, input, first and second");
+}
+
+#[test]
+fn a_repair_keeps_the_lease_and_a_plain_put_detaches_it() {
+    let member = Member::start("a");
+    let lease = || member.store.get("k").wait().unwrap().kv.unwrap().lease();
+    let put = member.store.put("k", "old").ttl(HOUR).wait().unwrap();
+    member.check(&["put", "k", "new", "--if-revision", &put.header.revision.to_string()], 0, "");
+    assert_eq!(member.value("k").unwrap(), b"new");
+    assert!(put.lease.is_some() && lease() == put.lease);
+    assert!(member.store.time_to_live(lease().unwrap()).wait().unwrap().granted.is_some());
+
+    member.check(&["put", "k", "plain"], 0, "");
+    assert_eq!(lease(), None);
+}
+
+#[test]
+fn conditions_tell_a_missing_key_from_a_changed_one() {
+    let member = Member::start("a");
+    // The second key is reserved.
+    for key in [r"k\x1b\xfe", r"\xffquorate/lock/k"] {
+        let check = |line: &str, code, expected: &str| {
+            let flags = ["--escaped", "--yes", "--json"];
+            let words = line.split(' ').map(|word| if word == "KEY" { key } else { word });
+            json_lines(&member.check(&Vec::from_iter(words.chain(flags)), code, expected)).remove(0)
+        };
+        let first = check("put KEY first --if-absent", 0, "")["revision"].take();
+        check("put KEY second --if-absent", 6, &format!("{key} exists, with mod_revision {first}"));
+        assert_eq!(check("get KEY", 0, "")["value"], "first");
+
+        let second = check("put KEY second", 0, "")["revision"].take();
+        let refused = check(&format!("delete KEY --if-revision {first}"), 6, "nothing was written");
+        assert_eq!(refused["mod_revision"], second);
+        check(&format!("delete KEY --if-revision {}", u64::MAX), 6, "read it again");
+        assert_eq!(check(&format!("delete KEY --if-revision {second}"), 0, "")["deleted"], 1);
+
+        for line in ["delete KEY", "put KEY third"] {
+            let refused = check(&format!("{line} --if-revision {second}"), 6, "does not exist");
+            assert_eq!(refused, json!({ "mod_revision": null }));
+        }
+        member.check(&["get", "--escaped", key], 1, "does not exist");
+    }
+}
+
+#[test]
+fn options_without_a_meaning_are_refused() {
+    let member = Member::start("a");
+    let revision = member.store.put("k", "kept").wait().unwrap().header.revision;
+    assert_eq!(revision.get(), 2);
+    for (line, cause) in [
+        ("put k v --if-revision 0", "--if-absent"),
+        ("put k v --if-revision=", "a whole number"),
+        ("put k v --if-revision null", "a whole number"),
+        ("put k v --if-revision 2 --if-absent", "cannot be used with"),
+        ("put k v --limit 1", "only to a listing"),
+        ("delete k --if-revision 2", "pass --yes"),
+        ("delete -y k --if-revision 0", "no key has the revision 0"),
+        ("delete -y k --if-absent", "unexpected argument"),
+        ("delete -y --if-revision 2", "required"),
+        ("delete -y k --if-revision 2 --in-parts", "cannot be used with"),
+        ("delete -y --prefix k --if-revision 2", "cannot be used with"),
+        ("delete -y --start k --if-revision 2", "cannot be used with"),
+        ("delete -y --prefix k --limit 1", "only to a listing"),
+        ("--limit 1 queues cancel q --all -y", "only to a listing"),
+        ("keys --limit 0", "from 1 on"),
+        ("keys --limit=-1", "from 1 on"),
+        ("get", "<KEY>"),
+        ("get k --limit 1", "only to a listing"),
+        ("get k --output -", "--raw"),
+        ("get k --output f --raw", "cannot be used with"),
+        ("get k --salvage", "need PATH"),
+        ("get --prefix k --wal-dir log", "need PATH"),
+        ("get --prefix k --raw", "cannot be used with"),
+        ("get --prefix k --output f", "cannot be used with"),
+        ("get --prefix k --node a", "cannot be used with"),
+        ("get a k --prefix k", "cannot be used with"),
+    ] {
+        member.check(&Vec::from_iter(line.split(' ')), 2, cause);
+    }
+    assert_eq!(member.store.get("k").wait().unwrap().header.revision, revision);
+}
+
+#[test]
+fn a_range_has_the_rows_of_its_single_keys() {
+    let member = Member::start("a");
+    let old = member.store.put("k/1", "old").wait().unwrap().header.revision.to_string();
+    member.store.put("k/1", b"\xff".to_vec()).ttl(HOUR).wait().unwrap();
+    member.store.put("k/2", "\x1b[2J\u{9b}\n").wait().unwrap();
+    member.store.put("l", "outside").wait().unwrap();
+
+    let singles = ["k/1", "k/2"].map(|key| member.check(&["get", key, "--json"], 0, ""));
+    assert_eq!(member.check(&["get", "--prefix", "k/", "--json"], 0, ""), singles.concat());
+    assert_eq!(member.check(&["get", "--start", "k/2", "--end", "l", "--json"], 0, ""), singles[1]);
+    member.check(&["get", "--prefix", "k/"], 0, r"\x1b[2J\xc2\x9b\x0a");
+    let past = member.check(&["get", "--prefix", "k/", "--revision", &old, "--json"], 0, "old");
+    assert_eq!(past.lines().count(), 1);
+    member.check(&["get", "--prefix", "k/", "--revision", "99"], 2, "does not exist yet");
+    member.check(&["get", "--prefix", "m"], 0, "there are no such keys");
+}
+
+#[test]
+fn a_limit_cuts_every_listing_and_says_so() {
+    let member = Member::start("a");
+    let store = &member.store;
+    let lease = store.grant(HOUR).wait().unwrap().id;
+    for name in ["a", "b", "c"] {
+        store.put(format!("{name}/k"), "").wait().unwrap();
+        store.put("k", name).wait().unwrap();
+        store.lock(name).acquire_with_lease(lease).wait().unwrap();
+        store.queue(name).enqueue("").wait().unwrap();
+        member.declare_ahead(name);
+    }
+    // The jobs have two states, which the command reads separately.
+    store.queue("a").enqueue("").wait().unwrap();
+    store.queue("a").enqueue("").delay(HOUR).wait().unwrap();
+
+    for line in [
+        "keys",
+        "get --prefix=",
+        "history k",
+        "usage",
+        "locks",
+        "queues",
+        "queues list a",
+        "schedules",
+    ] {
+        let run = |options: String| {
+            let out = member.command().args(line.split(' ').chain(options.split(','))).output();
+            let out = out.unwrap();
+            assert!(out.status.success(), "{line} {options}: {out:?}");
+            let is_cut = String::from_utf8(out.stderr).unwrap().contains("is cut at --limit");
+            (String::from_utf8(out.stdout).unwrap(), is_cut)
+        };
+        let names = |text: &str| {
+            let name = |row: &Value| ["key", "prefix", "name", "id"].map(|name| row[name].clone());
+            Vec::from_iter(json_lines(text).iter().map(name))
+        };
+        let all = names(&run("--json".into()).0);
+        assert!(all.len() >= 3, "{line}: {all:?}");
+        for limit in [1, 2, all.len(), usize::MAX] {
+            let (text, is_cut) = run(format!("--json,--limit, {limit}\r"));
+            assert_eq!(names(&text), all[..limit.min(all.len())], "{line} {limit}");
+            assert_eq!(is_cut, limit < all.len(), "{line} {limit}");
+        }
+        let (table, is_cut) = run("--limit=2".into());
+        assert!(is_cut && table.lines().count() == 3, "{line}: {table}");
+    }
+    for line in ["members", "members list", "queues workers", "groups", "shards", "clients"] {
+        member.check(&Vec::from_iter(line.split(' ').chain(["--limit", "1"])), 0, "");
+    }
 }

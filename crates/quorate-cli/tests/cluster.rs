@@ -235,12 +235,14 @@ fn an_operator_bootstraps_inspects_manages_and_restores_a_cluster() {
     cluster.check("bootstrap --node b", 2, "b has refused: cannot bootstrap a cluster");
     bad_connections_get_clear_errors(&cluster);
     keys_are_written_and_watched(&cluster);
+    a_key_with_the_lease_of_another_client_is_repaired(&cluster);
     groups_and_clients_are_listed(&cluster);
     jobs_are_handled_in_every_state(&cluster);
     many_jobs_are_retried_in_the_order_of_their_key(&cluster);
     locks_and_jobs_are_found_and_freed(&cluster);
     cursors_in_the_future_are_reset(&cluster);
 
+    cluster.check("members --limit 2", 0, "is cut at --limit 2");
     cluster.check("members transfer b", 0, "");
     cluster.wait_for("members --json", r#""name":"b","obstacle":null,"raft_leader":true"#, 1);
     for line in
@@ -271,6 +273,7 @@ fn an_operator_bootstraps_inspects_manages_and_restores_a_cluster() {
     assert!(cluster.check("get color", 0, "green").contains("may have newer data"));
     cluster.check("status", 1, "refused");
     cluster.check_timeout("put color red", 4, "quorum");
+    cluster.check_timeout("get --prefix color", 4, "quorum");
     all_members_are_lost_and_restored(&mut cluster);
 }
 
@@ -313,6 +316,20 @@ fn keys_are_written_and_watched(cluster: &Deployment) {
     cluster.check("delete --prefix old/", 2, "up to 1 keys in the prefix old/");
     cluster.check("delete --prefix old/ --yes --json", 0, r#""deleted":1"#);
     cluster.check("get old/1", 1, "does not exist");
+}
+
+fn a_key_with_the_lease_of_another_client_is_repaired(cluster: &Deployment) {
+    let worker = cluster.worker();
+    let put = worker.put("task", "broken").ttl(MINUTE * 9).wait().unwrap();
+    let repair = format!("put task repaired --if-revision {}", put.header.revision);
+    cluster.check_as("guest", &repair, 3, "may not");
+    cluster.check_as("guest", "get --prefix task", 3, "may not read");
+    cluster.check(&repair, 0, "revision");
+    cluster.check(&repair, 6, "read it again");
+    let repaired = worker.get("task").wait().unwrap().kv.unwrap();
+    assert_eq!(repaired.lease(), put.lease);
+    cluster.check("get --prefix task", 0, "repaired");
+    cluster.check(&format!("delete task -y --if-revision {}", repaired.mod_revision()), 0, "");
 }
 
 fn groups_and_clients_are_listed(cluster: &Deployment) {

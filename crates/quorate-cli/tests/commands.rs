@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate::{Config, LocalCluster, LocalNetwork, Node, Op};
+use quorate::{Access, Config, LocalCluster, LocalNetwork, Node, Op};
 use quorate_tcp::internals::wait_until;
+use quorate_tcp::serve_clients_without_tls;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -61,8 +62,11 @@ fn commands_read_find_corruption_and_rescue() {
     check(root, "diff b a", 1, "added");
     check(root, "backup a b", 2, "exists");
     check(root, "backup a a/snap/c", 2, "inside");
+    check(root, "get a k/large --output a/snap/c", 2, "inside");
     check(root, "backup a c --json", 0, r#""ends_early":false"#);
     check(root, "diff a c", 0, "");
+    check(root, "diff b a --limit 1", 1, "is cut at --limit 1");
+    check(root, "log a --limit 1", 0, "is cut at --limit 1");
 
     for (path, intact) in files(root).into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -79,6 +83,8 @@ fn commands_read_find_corruption_and_rescue() {
         check(root, line, 1, &format!("{name}\",\"keys\""));
         check(root, line, 1, &format!("\"offset\":{offset}}}"));
         if offset == 12 {
+            check(root, "get a --prefix k/", 1, r#"cannot read the value of "k/large""#);
+            check(root, "get a --prefix k/ --json", 1, r#""value":"new""#);
             check(root, "backup a d", 1, "k/large");
             check(root, "backup a d --salvage --json", 0, r#""lost_keys":["k/large"]"#);
             check(root, "backup a f --salvage", 0, "has no history");
@@ -118,6 +124,8 @@ fn options_select_the_log_the_revision_and_the_keys() {
     };
     check("get a k/1 --revision 2 --raw", 0, "old");
     check("get a k/1 --json", 0, r#"{"base64":"/w=="}"#);
+    check("get a --prefix k/ --revision 2", 0, "old");
+    check("get --start k/1 a --json", 0, r#"{"base64":"/w=="}"#);
     check("get a k/2 --revision 3", 1, "does not exist");
     check("get a k/2 --revision 99", 2, "does not exist yet");
     check("usage a --depth 0 --prefix k/ --json", 0, r#""keys":2"#);
@@ -221,4 +229,43 @@ fn the_table_of_locks_fits_a_terminal() {
     let table = String::from_utf8(table).unwrap();
     assert!(table.contains("scheduler") && table.lines().all(|line| line.len() <= 120), "{table}");
     check(root.path(), "locks a --json", 0, &long);
+}
+
+/// The values fill several batches, and their order in the files differs from that of the keys.
+#[test]
+fn a_range_is_the_same_in_a_cluster_a_directory_and_a_backup() {
+    const KEYS: usize = 1_500;
+    let key = |number: usize| format!("k/{number:04}");
+    let value = |number: usize| format!("{number:04}").repeat(100);
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let config = Config::new("a", root.join("a")).bootstrap_if_all_empty(true);
+    let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+    let shuffled = Vec::from_iter((0..KEYS).map(|number| number * 7 % KEYS));
+    for batch in shuffled.chunks(100) {
+        let puts = batch.iter().map(|number| Op::put(key(*number), value(*number)));
+        node.store().txn().then(Vec::from_iter(puts)).wait().unwrap();
+    }
+    node.backup(root.join("b")).wait().unwrap();
+
+    let get = |source: &str, limit: usize| {
+        let mut get = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        let line = format!("get {source} --prefix k/ --json --limit {limit}");
+        let out = get.current_dir(root).args(line.split(' ')).output().unwrap();
+        assert!(out.status.success(), "{line}: {}", String::from_utf8_lossy(&out.stderr));
+        let is_cut = String::from_utf8(out.stderr).unwrap().contains("is cut");
+        assert_eq!(is_cut, limit < KEYS, "{line}");
+        String::from_utf8(out.stdout).unwrap()
+    };
+    let port = serve_clients_without_tls(&node, "127.0.0.1:0", Access::all()).unwrap();
+    let all = get(&format!("--no-tls --endpoints {}", port.local_addr()), KEYS);
+    assert_eq!(all.lines().count(), KEYS);
+    for (number, line) in all.lines().enumerate() {
+        assert!(line.contains(&key(number)) && line.contains(&value(number)), "{line}");
+    }
+    node.close(MINUTE).wait().unwrap();
+    for source in ["a", "b"] {
+        assert!(get(source, KEYS) == all, "{source}");
+        assert!(get(source, 10).lines().eq(all.lines().take(10)), "{source}");
+    }
 }

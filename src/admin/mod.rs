@@ -20,7 +20,7 @@ pub(crate) mod stopped;
 pub(crate) mod view;
 
 pub use self::live::{
-    Admin, ClientSummary, ContenderSummary, GroupMemberSummary, GroupSummary, LockSummary,
-    MemberSummary, Monitor, NodeSummary, Overview, OverviewList, QueueSummary, ScheduleSummary,
-    ShardsSummary, WorkerSummary,
+    Admin, ClientSummary, ClientVersion, ContenderSummary, GroupMemberSummary, GroupSummary,
+    LockSummary, MemberSummary, Monitor, NodeSummary, Overview, OverviewList, QueueSummary,
+    ScheduleSummary, ShardsSummary, WorkerSummary,
 };

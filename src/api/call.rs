@@ -243,6 +243,7 @@ impl<T> Call<T> {
                 goal: goal.text,
                 obstacle: self.obstacle.take(),
                 queued_token: Mutex::default(),
+                noted_obstacle: Mutex::default(),
             })
         });
         let mut steps = steps(CallContext {
@@ -375,6 +376,13 @@ impl CallContext {
             Queued(&limit.queued_token)
         });
         wait.await
+    }
+
+    /// Records what the call waits for. The error of a timeout has the last text after the goal.
+    pub(crate) fn note_obstacle(&self, text: String) {
+        if let Some(limit) = &self.limit {
+            *limit.noted_obstacle.lock() = Some(text);
+        }
     }
 
     /// Runs a request builder, such as a [`Get`](crate::kv::Get).

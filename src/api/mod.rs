@@ -61,6 +61,7 @@ mod turns;
 pub(crate) mod txn;
 #[cfg(feature = "serde")]
 pub(crate) mod typed;
+mod versions;
 pub(crate) mod watch;
 mod write_back;
 
@@ -122,6 +123,7 @@ pub use typed::{
     Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,
     TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch, TypedWatcher,
 };
+pub(crate) use versions::state_version;
 pub use watch::{
     ListAndWatch, Listing, Next, Watch, WatchBatch, WatchCanceller, WatchCompacted, WatchEnd,
     WatchIter, WatchSet, WatchUpdate, Watcher,

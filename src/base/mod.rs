@@ -5,6 +5,7 @@
 
 pub mod alarm;
 pub mod application_code;
+pub mod application_version;
 pub mod cli_arguments;
 pub mod clock;
 pub mod codec;

@@ -268,6 +268,7 @@ impl Encode for Response {
             Self::ClientNames(names) => put_variant!(out, 12, names),
             Self::Turn(turn) => put_variant!(out, 13, turn),
             Self::Handed(handed) => put_variant!(out, 14, handed),
+            Self::Outdated(outdated) => put_variant!(out, 15, outdated),
             Self::Lease(_)
             | Self::Opened(_)
             | Self::Hash(HashResult::Pinned(_))
@@ -297,6 +298,7 @@ impl Encode for Response {
             12 => Encode::decode_from(reader, what).map(Self::ClientNames),
             13 => Encode::decode_from(reader, what).map(Self::Turn),
             14 => Encode::decode_from(reader, what).map(Self::Handed),
+            15 => Encode::decode_from(reader, what).map(Self::Outdated),
             _ => Err(Malformed { what }),
         }
     }

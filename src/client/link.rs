@@ -47,6 +47,16 @@ pub trait Connector: Send + Sync + 'static {
     fn cluster_token(&self) -> &str {
         ANY_TOKEN
     }
+
+    /// Returns the [version of the application](crate::Config::application_version) in this client.
+    ///
+    /// With a version, the client counts for
+    /// [`Store::wait_for_version`](crate::Store::wait_for_version), and keeps a session for that.
+    /// So return a version only if the client shares its version numbers with the members. By
+    /// default, this returns `None`.
+    fn application_version(&self) -> Option<&str> {
+        None
+    }
 }
 
 /// The library's end of a byte stream between a client and a member.

@@ -30,6 +30,7 @@ use crate::client::{Connector, Link};
 pub struct LocalConnector {
     accept: Arc<dyn Fn() -> Link + Send + Sync>,
     links: Arc<Mutex<Vec<Weak<LocalLinkControl>>>>,
+    application_version: Option<String>,
 }
 
 /// The faults injected into one link, and the handle that wakes the link's thread.
@@ -42,7 +43,13 @@ struct LocalLinkControl {
 impl LocalConnector {
     /// Creates a connector for one client. `accept` returns the member's end of each new link.
     pub fn new(accept: impl Fn() -> Link + Send + Sync + 'static) -> Self {
-        Self { accept: Arc::new(accept), links: Arc::default() }
+        Self { accept: Arc::new(accept), links: Arc::default(), application_version: None }
+    }
+
+    /// Sets the [version](Connector::application_version) that the client states.
+    #[must_use]
+    pub fn application_version(self, version: impl Into<String>) -> Self {
+        Self { application_version: Some(version.into()), ..self }
     }
 
     /// Ends the current link, like a connection that is reset. The client opens another one.
@@ -82,6 +89,10 @@ impl Connector for LocalConnector {
         let thread = thread::Builder::new().name("local-link".to_owned());
         // If the thread cannot be started, both ends are dropped, and the client tries again.
         let _ = thread.spawn(move || control.carry(client, member, &woken));
+    }
+
+    fn application_version(&self) -> Option<&str> {
+        self.application_version.as_deref()
     }
 }
 

@@ -35,6 +35,8 @@ struct ClientThread {
 /// - [`Timeout`](crate::ErrorKind::Timeout) if no member serves the client in time. The message
 ///   says why the last link has ended.
 /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if a member refuses the client.
+/// - [`Config`](crate::ErrorKind::Config) if the [version](Connector::application_version) is
+///   invalid.
 /// - [`is_unsupported_format`](Error::is_unsupported_format) if the client does not support the
 ///   format of the cluster.
 /// - [`Io`](crate::ErrorKind::Io) if the operating system refuses the thread.
@@ -49,7 +51,8 @@ pub fn connect(connector: impl Connector) -> Call<Store> {
     // below fails the call before the thread starts.
     let token = connector.cluster_token();
     let (client, store) = Client::create(Arc::clone(&host) as _, *id.as_ref().unwrap_or(&0), token);
-    Client::connect(&store, move || {
+    let version = connector.application_version().map(str::to_owned);
+    Arc::clone(&client).connect(&store, version, move || {
         id?;
         let builder = thread::Builder::new().name("quorate-client".to_owned());
         #[expect(clippy::disallowed_methods, reason = "the only place that starts this thread")]

@@ -25,7 +25,9 @@ use crate::error::Result;
 pub use self::memory::BufferBudget;
 pub use self::settings::Config;
 use self::validation::MIN_REQUEST_BYTES;
-pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text};
+pub use self::validation::{
+    MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text, parse_version_setting,
+};
 
 /// The number of Raft ticks in a heartbeat interval.
 pub const TICKS_PER_HEARTBEAT: u32 = 2;
@@ -121,6 +123,26 @@ impl Config {
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
+        self
+    }
+
+    /// Sets the version of your application, usually `env!("CARGO_PKG_VERSION")`.
+    ///
+    /// The cluster records it at each start. The CLI and the dashboard show it, and
+    /// [`Store::wait_for_version`](crate::Store::wait_for_version) waits for it.
+    ///
+    /// It is a [semantic version](https://semver.org) of up to 64 bytes, so `1.10.0` is newer than
+    /// `1.9.0`, and `2.0.0-rc.1` is older than `2.0.0`. `v1.2` means `1.2.0`. Default: none, which
+    /// is older than any version.
+    ///
+    /// ```
+    /// let config = quorate::Config::new("a", "/var/lib/app/a");
+    /// assert!(config.clone().application_version(env!("CARGO_PKG_VERSION")).validate().is_ok());
+    /// assert!(config.application_version("latest").validate().is_err());
+    /// ```
+    #[must_use]
+    pub fn application_version(mut self, version: impl Into<String>) -> Self {
+        self.application_version = Some(version.into());
         self
     }
 

@@ -66,6 +66,7 @@ macro_rules! define_config {
             pub(crate) cluster_token: String,
             pub(crate) address: Option<String>,
             pub(crate) zone: Option<String>,
+            pub(crate) application_version: Option<String>,
             pub(crate) vfs: VfsSetting,
             pub(crate) ends_sessions_with_boot: bool,
             /// The versions of the storage and wire format that the node supports. Only tests
@@ -95,6 +96,7 @@ macro_rules! define_config {
                     cluster_token: "quorate".into(),
                     address: None,
                     zone: None,
+                    application_version: None,
                     vfs: VfsSetting::default(),
                     ends_sessions_with_boot: false,
                     formats: FormatRange::SUPPORTED,
@@ -136,6 +138,7 @@ macro_rules! define_config {
             cluster_token: Option<String>,
             address: Option<TrimmedText>,
             zone: Option<TrimmedText>,
+            application_version: Option<String>,
             $($name: Option<FileValue<$parameter, { is_size(stringify!($name)) }>>,)*
         }
 
@@ -147,6 +150,7 @@ macro_rules! define_config {
                     seeds: file.seeds.into_iter().map(|seed| seed.0).collect(),
                     address: file.address.map(|address| address.0),
                     zone: file.zone.map(|zone| zone.0),
+                    application_version: file.application_version,
                     ..Self::new(file.name, file.data_dir)
                 };
                 if let Some(token) = file.cluster_token {

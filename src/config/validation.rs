@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use super::Config;
 use super::mistyped::check_path;
+use crate::base::application_version::ApplicationVersion;
 use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::error::{Error, Result};
 
@@ -20,6 +21,7 @@ impl Config {
         self.check_names()?;
         self.check_paths()?;
         self.check_ranges()?;
+        self.parse_application_version()?;
 
         let min_election = self.heartbeat_interval.saturating_mul(5);
         let reason = " (5 times heartbeat_interval)";
@@ -59,6 +61,10 @@ impl Config {
         Ok(())
     }
 
+    pub(crate) fn parse_application_version(&self) -> Result<Option<ApplicationVersion>> {
+        self.application_version.as_deref().map(parse_version_setting).transpose()
+    }
+
     fn check_names(&self) -> Result<()> {
         check_text("name", &self.name, MAX_NAME_BYTES)?;
         check_text("cluster_token", &self.cluster_token, MAX_NAME_BYTES)?;
@@ -94,6 +100,11 @@ impl Config {
         };
         Err(Error::config(format!("wal_dir is {}: {problem}", wal_dir.display())))
     }
+}
+
+/// Parses the setting `application_version` of a member or of a client.
+pub fn parse_version_setting(text: &str) -> Result<ApplicationVersion> {
+    ApplicationVersion::parse("application_version", text).map_err(Error::config)
 }
 
 /// Removes empty and `.` components from a path: `./a//b` becomes `a/b`.

@@ -125,7 +125,9 @@ impl Request {
     pub fn needs_quorum(&self) -> bool {
         match self {
             Self::Write(write) => !matches!(write, WriteRequest::Leave(_)),
-            Self::Read(ReadRequest::Lookup(lookup)) => matches!(**lookup, Lookup::Lease(_)),
+            Self::Read(ReadRequest::Lookup(lookup)) => {
+                matches!(**lookup, Lookup::Lease(_) | Lookup::Outdated(_))
+            }
             Self::Read(read) => matches!(read, ReadRequest::Barrier(_) | ReadRequest::Probe(_)),
             Self::Wait(_) | Self::Control(_) => false,
         }

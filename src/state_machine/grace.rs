@@ -21,8 +21,9 @@ impl StateMachine {
         let has_graced_key = |id: &LeaseId| {
             alive(*id).is_some_and(|lease| lease.keys().any(|key| self.has_grace(key, *id)))
         };
-        let first_with_key = leases.ids_by_expiry().find(has_graced_key);
-        self.jobs.claim_leases().chain(first_with_key).filter_map(|id| alive(id)?.until).min()
+        let states_version = |id| alive(id).is_some_and(|lease| lease.stated_version().is_some());
+        let first = leases.ids_by_expiry().find(|id| has_graced_key(id) || states_version(*id));
+        self.jobs.claim_leases().chain(first).filter_map(|id| alive(id)?.until).min()
     }
 
     fn has_grace(&self, key: &[u8], lease: LeaseId) -> bool {

@@ -85,6 +85,7 @@ use self::attached_keys::AttachedKeys;
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
 use super::processes::ProcessTable;
+use super::versions::ClientVersions;
 use super::wait_queues::WaitQueues;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, encode_len, impl_encode};
 use crate::base::format::Format;
@@ -123,6 +124,7 @@ pub struct LeaseTable {
     /// The origins that leases share, each with the number of its leases.
     origins: BTreeMap<Arc<LeaseOrigin>, usize>,
     owner_bytes: OwnerSizes,
+    client_versions: ClientVersions,
     /// The implicit leases that have no key. `remove_abandoned` removes them after each entry.
     abandoned: BTreeSet<LeaseId>,
     pub(super) processes: ProcessTable,
@@ -324,6 +326,7 @@ impl LeaseTable {
         if !lease.owner.is_empty() {
             self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) + lease.bytes());
         }
+        self.client_versions.insert(&lease);
         let origin = self.origins.entry(lease.origin);
         lease.origin = Arc::clone(origin.key());
         *origin.or_default() += 1;
@@ -339,6 +342,7 @@ impl LeaseTable {
         if !lease.owner.is_empty() {
             self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) - lease.bytes());
         }
+        self.client_versions.remove(&lease);
         let count = self.origins.get_mut(&lease.origin).expect("every origin is counted");
         *count -= 1;
         if *count == 0 {
@@ -380,6 +384,10 @@ impl LeaseTable {
 
     pub fn processes(&self) -> &ProcessTable {
         &self.processes
+    }
+
+    pub fn client_versions(&self) -> &ClientVersions {
+        &self.client_versions
     }
 
     pub fn wait_queues(&self) -> &WaitQueues {

@@ -95,6 +95,7 @@ mod state_snapshot;
 mod tests;
 pub mod txn;
 mod unfinished;
+mod versions;
 mod wait_queues;
 
 use std::fmt;
@@ -135,6 +136,7 @@ pub use processes::LeaseProcess;
 pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{SnapshotHead, StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
+pub use versions::{join_versions, split_versions, version_scope};
 pub use wait_queues::{
     EntryChange, EntryRole, PRIORITY_MARKER, QueueBusy, QueueSummary, Sharing, Turn, TurnQuery,
     entry_priority, entry_suffix, is_reader, queue_directory,

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::admin::{
-    ClientSummary, GroupMemberSummary, GroupSummary, MemberSummary, NodeSummary, QueueSummary,
-    ScheduleSummary, ShardsSummary, WorkerSummary,
+    ClientSummary, ClientVersion, GroupMemberSummary, GroupSummary, MemberSummary, NodeSummary,
+    QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
 };
 use quorate::alarm::Alarm;
 use quorate::backup::BackupVersion;
@@ -75,8 +75,17 @@ pub(crate) fn cluster_status(summary: &NodeSummary, nodes: Vec<Field>) -> Row {
         ("quota_bytes", Size(summary.quota_bytes)),
     ];
     row.extend(state(&summary.store));
+    row.push(("client_versions", list(&summary.client_versions, client_version)));
     row.push(("nodes", List(nodes)));
     row
+}
+
+fn client_version(clients: &ClientVersion) -> Field {
+    Object(vec![
+        ("client", text(&clients.name)),
+        ("application_version", text(&clients.application_version)),
+        ("count", Number(clients.count)),
+    ])
 }
 
 pub(crate) fn node(answer: &NodeAnswer) -> Field {
@@ -249,6 +258,7 @@ fn member(member: &StoredMember) -> Field {
         ("address", text(&member.address)),
         ("voter", Flag(member.is_voter)),
         ("version", text(&member.version)),
+        ("application_version", optional(member.application_version.as_ref(), text)),
     ])
 }
 

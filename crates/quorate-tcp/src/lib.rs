@@ -131,7 +131,7 @@ pub use clients::{
 };
 pub use quorate;
 #[cfg(feature = "replica")]
-pub use replica::{Replica, ReplicaSettings, Roles, Task};
+pub use replica::{ReadinessHold, Replica, ReplicaSettings, Roles, Task};
 pub use runtime::with_runtime;
 pub use tls::{ClientPortTls, Tls};
 pub use transport::TcpTransport;

@@ -93,8 +93,9 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn summary(&self) -> Result<NodeSummary> {
-        match_reply!(receive(&self.start(&AdminRequest::Summary)?)?, {
+        match_reply!(receive_with_versions(&self.start(&AdminRequest::Summary)?)?, {
             AdminReply::Summary(summary) => Ok(*summary),
+            AdminReply::Failed(error) => Err(error),
         })
     }
 
@@ -105,8 +106,9 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn overview(&self) -> Result<Overview> {
-        match_reply!(receive(&self.start(&AdminRequest::Overview)?)?, {
+        match_reply!(receive_with_versions(&self.start(&AdminRequest::Overview)?)?, {
             AdminReply::Overview(overview) => Ok(*overview),
+            AdminReply::Failed(error) => Err(error),
         })
     }
 
@@ -128,7 +130,7 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn list(&self, list: OverviewList) -> Result<Overview> {
-        match_reply!(self.start(&AdminRequest::List(list))?.receive()?, {
+        match_reply!(receive_with_versions(&self.start(&AdminRequest::List(list))?)?, {
             AdminReply::Overview(overview) => Ok(*overview),
             // Every list is valid, so the node does not know the request or the list.
             AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => self.overview(),
@@ -351,4 +353,18 @@ impl fmt::Debug for Admin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Admin").field("timeout", &self.timeout).finish_non_exhaustive()
     }
+}
+
+/// Receives a reply that can contain a summary, and completes the summary with the versions.
+fn receive_with_versions(pipe: &Pipe) -> Result<AdminReply> {
+    let (client_versions, mut reply) = match pipe.receive()? {
+        AdminReply::ClientVersions(versions) => (versions, pipe.receive()?),
+        reply => (Vec::new(), reply),
+    };
+    match &mut reply {
+        AdminReply::Summary(summary) => summary.add_versions(client_versions),
+        AdminReply::Overview(overview) => overview.node.add_versions(client_versions),
+        _ => {}
+    }
+    Ok(reply)
 }

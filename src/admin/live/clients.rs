@@ -1,9 +1,13 @@
-//! Describes the clients that are connected to a node.
+//! Describes the clients that are connected to a node, and the versions of all clients.
 
 use super::Monitor;
 use super::overview::text;
 use crate::api::Store;
 use crate::base::codec::impl_encode;
+use crate::state_machine::StateMachine;
+
+/// The maximum length of [`NodeSummary::client_versions`](super::NodeSummary::client_versions).
+const MAX_CLIENT_VERSIONS: usize = 100;
 
 /// The clients with one name that are connected to a node, in an [`Overview`](super::Overview).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +23,31 @@ pub struct ClientSummary {
 }
 
 impl_encode!(struct ClientSummary { name, connections, addresses });
+
+/// The clients with one name and one version, in a [`NodeSummary`](super::NodeSummary).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct ClientVersion {
+    /// The name with which the transport has authenticated the clients.
+    pub name: String,
+    /// The [version](crate::client::Connector::application_version) that they have stated.
+    pub application_version: String,
+    /// The number of these clients, on all members together.
+    pub count: u64,
+}
+
+impl_encode!(struct ClientVersion { name, application_version, count });
+
+/// Returns the clients with the oldest versions.
+pub(super) fn list_versions(machine: &StateMachine) -> Vec<ClientVersion> {
+    let oldest = machine.leases().client_versions().iter().take(MAX_CLIENT_VERSIONS);
+    Vec::from_iter(oldest.map(|(version, name, count)| ClientVersion {
+        name: text(name),
+        application_version: version.to_string(),
+        count,
+    }))
+}
 
 /// Returns the clients that `caller` may see, with up to `max_addresses` for each name.
 ///

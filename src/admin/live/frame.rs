@@ -14,7 +14,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{ClientSummary, NodeSummary, Overview, OverviewList};
+use super::{ClientSummary, ClientVersion, NodeSummary, Overview, OverviewList};
 use crate::admin::stopped::{StateQuery, StateRow};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{NodeId, Revision};
@@ -106,6 +106,8 @@ pub(super) enum AdminReply {
     },
     Clients(Vec<ClientSummary>),
     DashboardUrl(String),
+    /// Can precede a summary or an overview, if the administrator supports format 2.
+    ClientVersions(Vec<ClientVersion>),
 }
 
 impl_encode!(enum AdminReply {
@@ -119,6 +121,7 @@ impl_encode!(enum AdminReply {
     8: Salvaged { backup, is_history_lost },
     9: Clients(clients),
     10: DashboardUrl(url),
+    11: ClientVersions(versions),
 });
 
 #[cfg(test)]

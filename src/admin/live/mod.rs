@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::client::Admin;
-pub use self::clients::ClientSummary;
+pub use self::clients::{ClientSummary, ClientVersion};
 #[cfg(any(test, feature = "internals"))]
 pub use self::frame::AdminRequest;
 pub use self::groups::{GroupMemberSummary, GroupSummary};

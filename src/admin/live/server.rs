@@ -15,6 +15,7 @@ use super::pipe::{Pipe, PipeSide, pipe};
 use super::summary::NodeSummary;
 use crate::admin::stopped::{Rescue, StateQuery, StateRow, salvage};
 use crate::api::{Bootstrap, Members, Store, bootstrap, check_above_revision, transfer_leader};
+use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
 use crate::base::sync::Mutex;
@@ -53,11 +54,23 @@ impl AdminServer {
     }
 
     /// Returns the work for the request that has arrived in `pipe`, or refuses the request.
-    fn start_call(self, client: Bytes, restricted: Store, pipe: Pipe) -> Option<BlockingCall<()>> {
+    fn start_call(
+        self,
+        client: Bytes,
+        restricted: Store,
+        formats: FormatRange,
+        pipe: Pipe,
+    ) -> Option<BlockingCall<()>> {
         match self.take_slot(&client, restricted.scope().may_administer()) {
             Ok(slot) => {
-                let call =
-                    AdminCall { monitor: self.monitor, client, restricted, _slot: slot, pipe };
+                let call = AdminCall {
+                    monitor: self.monitor,
+                    client,
+                    restricted,
+                    formats,
+                    _slot: slot,
+                    pipe,
+                };
                 Some(BlockingCall::new(move || call.serve()))
             }
             Err(error) => {
@@ -90,7 +103,13 @@ impl AdminServer {
 }
 
 impl AdminAcceptor for AdminServer {
-    fn accept(&self, name: &Bytes, store: &Store, mut stream: LinkStream) -> Box<dyn LinkEnd> {
+    fn accept(
+        &self,
+        name: &Bytes,
+        store: &Store,
+        formats: FormatRange,
+        mut stream: LinkStream,
+    ) -> Box<dyn LinkEnd> {
         let message = MemberMessage::Reply { id: 0, response: Response::Done };
         let frame = MemberFrame { term: Term::default(), revision: Revision::default(), message };
         stream.send(Lane::Bulk, &frame);
@@ -102,7 +121,7 @@ impl AdminAcceptor for AdminServer {
         let server = self.clone();
         let client = name.clone();
         let restricted = store.clone();
-        link.start = Some(Box::new(move || server.start_call(client, restricted, pipe)));
+        link.start = Some(Box::new(move || server.start_call(client, restricted, formats, pipe)));
         Box::new(link)
     }
 }
@@ -113,6 +132,8 @@ struct AdminCall {
     client: Bytes,
     /// A store handle that is restricted to the client's access rights.
     restricted: Store,
+    /// The formats that the program of the client supports.
+    formats: FormatRange,
     _slot: CallSlot,
     pipe: Pipe,
 }
@@ -137,16 +158,11 @@ impl AdminCall {
         match request {
             AdminRequest::Summary => {
                 let summary = NodeSummary::new(&self.monitor, &self.restricted)?;
+                self.send_client_versions(&summary)?;
                 return Ok(AdminReply::Summary(Box::new(summary)));
             }
-            AdminRequest::Overview => {
-                let overview = scan(&self.monitor, ScanLimits::COMPLETE, &self.restricted);
-                return Ok(AdminReply::Overview(Box::new(overview?)));
-            }
-            AdminRequest::List(list) => {
-                let overview = scan(&self.monitor, ScanLimits::of_list(list), &self.restricted);
-                return Ok(AdminReply::Overview(Box::new(overview?)));
-            }
+            AdminRequest::Overview => return self.overview(ScanLimits::COMPLETE),
+            AdminRequest::List(list) => return self.overview(ScanLimits::of_list(list)),
             AdminRequest::Clients => {
                 let clients = list_clients(&self.monitor, &self.restricted, usize::MAX);
                 return Ok(AdminReply::Clients(clients));
@@ -184,6 +200,19 @@ impl AdminCall {
             }
         }
         Ok(AdminReply::Done)
+    }
+
+    fn overview(&self, limits: ScanLimits) -> Result<AdminReply> {
+        let overview = scan(&self.monitor, limits, &self.restricted)?;
+        self.send_client_versions(&overview.node)?;
+        Ok(AdminReply::Overview(Box::new(overview)))
+    }
+
+    fn send_client_versions(&self, summary: &NodeSummary) -> Result<()> {
+        if summary.client_versions.is_empty() || !self.formats.contains(Format::SECOND) {
+            return Ok(());
+        }
+        self.pipe.send(&AdminReply::ClientVersions(summary.client_versions.clone()))
     }
 
     fn query(&self, query: &StateQuery) -> Result<()> {

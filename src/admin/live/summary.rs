@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Monitor;
+use super::clients::{ClientVersion, list_versions};
 use crate::admin::stopped::StateStatus;
 use crate::api::{Call, Store};
 use crate::base::alarm::Alarm;
@@ -45,6 +46,9 @@ pub struct NodeSummary {
     pub target_voters: usize,
     /// The members, in the order of their names.
     pub members: Vec<MemberSummary>,
+    /// The clients that count for [`Store::wait_for_version`]: up to 100 entries, the oldest
+    /// version first. The list is empty unless the caller [may read all keys](Self::may_read_all).
+    pub client_versions: Vec<ClientVersion>,
     /// The [alarms](crate::Node::alarms), without the names that the client may not read.
     pub alarms: Vec<Alarm>,
     /// Whether the client that has asked may read all keys. Otherwise its lists can be incomplete.
@@ -70,6 +74,9 @@ pub struct MemberSummary {
     pub zone: Option<String>,
     /// The [priority](crate::Config::voter_priority) for a vote and for the Raft leadership.
     pub voter_priority: u8,
+    /// The [version of the application](crate::Config::application_version) that the member has
+    /// last started with.
+    pub application_version: Option<String>,
     /// How many committed entries the member lacks; `None` if the Raft leader does not know.
     pub lag: Option<u64>,
     /// Why the member does not do its part. The text is for people.
@@ -78,10 +85,11 @@ pub struct MemberSummary {
 
 impl_encode!(struct NodeSummary {
     name, id, cluster, state, is_ready, term, data_age, is_stalled, store, quota_bytes,
-    target_voters, members, alarms, may_read_all
+    target_voters, members, alarms, may_read_all; skip client_versions
 });
 impl_encode!(struct MemberSummary {
-    id, name, address, role, is_raft_leader, zone, voter_priority, lag, obstacle
+    id, name, address, role, is_raft_leader, zone, voter_priority, lag, obstacle;
+    skip application_version
 });
 
 impl NodeSummary {
@@ -95,8 +103,9 @@ impl NodeSummary {
         node.record_probe(is_confirmed);
         let data_age = if is_confirmed { None } else { Some(node.unconfirmed_for()) };
 
-        let (store, list) =
-            node.with_state(|core| (StateStatus::new(core.machine()), core.member_list()))?;
+        let (store, list, client_versions) = node.with_state(|core| {
+            (StateStatus::new(core.machine()), core.member_list(), list_versions(core.machine()))
+        })?;
         let readable = caller.scope().readable();
         let (mut status, alarms) = node.status_and_alarms(&readable);
         // `wait_ready`, and so each readiness probe, needs the same confirmation.
@@ -109,6 +118,7 @@ impl NodeSummary {
             is_raft_leader: list.leader == Some(member.id),
             zone: member.zone.clone(),
             voter_priority: member.voter_priority,
+            application_version: member.application_version.clone(),
             lag: list.leader.and(member.lag),
             obstacle: obstacle_of(member, &list, &status, timeout),
         };
@@ -128,8 +138,19 @@ impl NodeSummary {
             quota_bytes: status.store.quota_bytes,
             target_voters: list.target_voters,
             members,
+            client_versions: if readable.is_all() { client_versions } else { Vec::new() },
             alarms,
             may_read_all: readable.is_all(),
         })
+    }
+
+    /// Fills in the fields that the encoding leaves out, because the first release lacks them.
+    pub(super) fn add_versions(&mut self, client_versions: Vec<ClientVersion>) {
+        self.client_versions = client_versions;
+        for member in &mut self.members {
+            let stored = self.store.members.iter().find(|stored| stored.id == member.id);
+            member.application_version =
+                stored.and_then(|stored| stored.application_version.clone());
+        }
     }
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use super::replay::replay;
 use super::{Corruption, InspectedFiles, Inspector, StoredState};
 use crate::admin::view::StateView;
-use crate::base::codec::impl_encode;
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::base::format::Format;
 use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::error::{Error, Result};
 use crate::node::driver::{VerifiedBackup, read_backup};
-use crate::state_machine::{Member, StateMachine};
+use crate::state_machine::{Member, StateMachine, join_versions, split_versions};
 use crate::storage::stopped::{CorruptionSink, LogRun, StoppedDirs, file_bytes};
 
 /// What a directory or a backup contains: see [`Inspector::status`].
@@ -106,6 +106,9 @@ pub struct StoredMember {
     pub is_voter: bool,
     /// The version of this library that the member has last started with, or empty.
     pub version: String,
+    /// The [version of the application](crate::Config::application_version) that the member has
+    /// last started with.
+    pub application_version: Option<String>,
 }
 
 /// The result of reading a directory or a backup.
@@ -273,16 +276,38 @@ impl Inspector {
 impl_encode!(struct StateStatus {
     format, applied, revision, compacted, keys, leases, live_bytes, history_bytes, members
 });
-impl_encode!(struct StoredMember { id, name, address, is_voter, version });
+
+/// Both versions share one field, as in the state, so the first release can decode the member.
+impl Encode for StoredMember {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.id.encode_to(out);
+        self.name.encode_to(out);
+        self.address.encode_to(out);
+        self.is_voter.encode_to(out);
+        join_versions(&self.version, self.application_version.as_deref()).encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let (id, (name, address)) = Encode::decode_from(reader, what)?;
+        let (is_voter, versions): (bool, String) = Encode::decode_from(reader, what)?;
+        Ok(Self::new(id, name, address, is_voter, &versions))
+    }
+}
+
+impl StoredMember {
+    fn new(id: NodeId, name: String, address: String, is_voter: bool, versions: &str) -> Self {
+        let (version, application_version) = split_versions(versions);
+        let version = version.to_owned();
+        let application_version = application_version.map(str::to_owned);
+        Self { id, name, address, is_voter, version, application_version }
+    }
+}
 
 impl StateStatus {
     pub(crate) fn new(machine: &StateMachine) -> Self {
-        let member = |member: &Member| StoredMember {
-            id: member.id,
-            name: member.name.clone(),
-            address: member.address.clone(),
-            is_voter: !member.learner,
-            version: member.version.clone(),
+        let member = |member: &Member| {
+            let Member { id, name, address, learner, version, .. } = member;
+            StoredMember::new(*id, name.clone(), address.clone(), !learner, version)
         };
         let mvcc = machine.mvcc();
         Self {

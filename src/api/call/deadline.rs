@@ -32,11 +32,14 @@ pub(super) struct CallTimeout {
     pub(super) obstacle: Option<Obstacle>,
     /// The token of the caller's entry, while it waits for its turn in a wait queue.
     pub(super) queued_token: Mutex<Option<Revision>>,
+    /// What the steps of the call have last found in their way.
+    pub(super) noted_obstacle: Mutex<Option<String>>,
 }
 
 impl CallTimeout {
     pub(super) fn error(&self) -> Error {
-        let text = format!("the deadline passed before {}", self.goal);
+        let noted = self.noted_obstacle.lock().as_ref().map_or_default(|text| format!(" {text}"));
+        let text = format!("the deadline passed before {}{noted}", self.goal);
         let state = self.store.connection_state();
         if let Reconnecting { reason, .. } | Refused { reason, .. } = state {
             let text = format!("{text}: there is no contact with a quorum: {reason}");

@@ -93,6 +93,9 @@ pub struct MemberInfo {
     /// The version of this library that the member last started with; `None` before its first
     /// start.
     pub version: Option<String>,
+    /// The [version of the application](crate::Config::application_version) that the member last
+    /// started with.
+    pub application_version: Option<String>,
     /// The formats that the member's version supports, up to the member's
     /// [`max_format`](crate::Config::max_format). The cluster upgrades to a format that all members
     /// support.

@@ -216,9 +216,11 @@ pub const KEY_TURN: Factor = ratio(1, 4);
 pub const MAX_KEY_TURN: Factor = ONE.times(3);
 /// A caller that waits for the members reads their list at this interval.
 pub const MEMBER_POLL: Factor = ratio(1, 10);
+/// A caller that waits for a version of the application checks it at this interval.
+pub const VERSION_POLL: Factor = ratio(1, 2);
 /// The observer of an election ignores a loss of contact for this time after a listing.
 pub const OBSERVER_PAUSE: Factor = ratio(1, 2);
-/// The interval between the attempts of a member of a group to open a session.
+/// The interval between the attempts to open the session of a group, or of a client's version.
 pub const REJOIN: Factor = ratio(1, 2);
 /// The summary for administrators waits this long for a quorum.
 pub const SUMMARY_PROBE: Factor = ratio(1, 2);

@@ -28,12 +28,14 @@ use super::Link;
 use super::frame::{ClientFrame, MAX_MEMBER_FRAME_BYTES, MemberFrame};
 use super::link::{LinkEnd, LinkFailure};
 use super::stream::LinkStream;
-use crate::api::{Call, Store};
+use crate::api::call::BackgroundTask;
+use crate::api::{Call, Store, state_version};
 use crate::base::application_code::panic_text;
 use crate::base::codec::Malformed;
 use crate::base::role_records::RoleRecords;
 use crate::base::sync::{Mutex, OnceLock};
 use crate::base::time::Instant;
+use crate::config::parse_version_setting;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSource;
 use crate::requests::{
@@ -68,6 +70,8 @@ pub struct Client {
     pub(super) roles: RoleRecords,
     /// Why the client has ended.
     end: OnceLock<Error>,
+    /// States the version of the application. Its future refers to the client until that ends.
+    version_task: OnceLock<BackgroundTask>,
 }
 
 /// The backend of the handles. When the last handle is dropped, the client closes.
@@ -101,18 +105,31 @@ impl Client {
             caller_state,
             roles: RoleRecords::default(),
             end: OnceLock::new(),
+            version_task: OnceLock::new(),
         });
         (Arc::clone(&client), Store::new(Arc::new(ClientHandle(client))))
     }
 
     /// Returns a call that first runs `start`, and then waits until a member serves the client.
+    ///
+    /// With the `version` of an application, it also waits until the cluster has recorded that.
     pub fn connect(
+        self: Arc<Self>,
         store: &Store,
+        version: Option<String>,
         start: impl FnOnce() -> Result<()> + Send + 'static,
     ) -> Call<Store> {
-        let connect = Call::new(store, async |context| {
+        let connect = Call::new(store, async move |context| {
+            let version = version.as_deref().map(parse_version_setting).transpose()?;
+            let deadline = self.host.now().after(context.request_timeout());
             start()?;
             context.submit(read::Joined).await?;
+            if let Some(version) = version {
+                // A clone of `store` would keep the client open after the caller's last handle.
+                let own = Store::new(Arc::new(ClientHandle(Arc::clone(&self))));
+                let task = state_version(own, &version, deadline.since(self.host.now())).await?;
+                self.version_task.get_or_init(|| task);
+            }
             Ok(context.store)
         });
         connect.timeout(CONNECT_TIMEOUT)

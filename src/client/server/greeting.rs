@@ -32,7 +32,7 @@ impl ServedClient {
             .admin
             .as_ref()
             .ok_or_else(|| Error::denied("this server does not accept administrators"))?;
-        Ok(admin.accept(&self.name, &self.store, std::mem::take(stream)))
+        Ok(admin.accept(&self.name, &self.store, formats, std::mem::take(stream)))
     }
 
     /// Waits until this member can serve a client that has seen the revision `seen` of `cluster`.

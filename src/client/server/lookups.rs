@@ -63,6 +63,10 @@ impl ServedClient {
                 request.keys.iter().try_for_each(|key| scope.check_read_key(key))?;
                 self.inspect(self.store.submit(request, timeout)).await
             }
+            Lookup::Outdated(mut request) => {
+                request.names_clients &= scope.readable().is_all();
+                self.forward(request, timeout).await
+            }
             Lookup::MemberNames(request) => self.inspect(self.store.submit(request, timeout)).await,
             Lookup::Clock(request) => self.inspect(self.store.submit(request, timeout)).await,
         }

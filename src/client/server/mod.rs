@@ -26,6 +26,7 @@ use super::{Link, LinkEnd, LinkStream};
 use crate::api::call::Steps;
 use crate::api::{Access, Store};
 use crate::base::application_code::log_event;
+use crate::base::format::FormatRange;
 use crate::base::members::MAX_NAME_BYTES;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -69,8 +70,14 @@ pub struct ClientServer {
 pub(crate) trait AdminAcceptor: Send + Sync {
     /// Returns the `LinkEnd` that takes over `stream`.
     ///
-    /// `store` allows only the access that the client `name` has.
-    fn accept(&self, name: &Bytes, store: &Store, stream: LinkStream) -> Box<dyn LinkEnd>;
+    /// `store` allows only the access that the client `name` has. The client supports `formats`.
+    fn accept(
+        &self,
+        name: &Bytes,
+        store: &Store,
+        formats: FormatRange,
+        stream: LinkStream,
+    ) -> Box<dyn LinkEnd>;
 }
 
 /// Logs that the client `name` performs the administrative `action` on `store`'s node.

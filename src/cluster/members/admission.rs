@@ -31,7 +31,7 @@ use crate::cluster::replication::context::Context;
 use crate::error::Error;
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{
-    Announcement, Candidacy, Command, CommandResponse, EncodedCommand, Rejection,
+    Announcement, Candidacy, Command, CommandResponse, EncodedCommand, Rejection, join_versions,
 };
 
 /// For how long a member reports a rejection that it has ignored.
@@ -238,9 +238,10 @@ impl Admission {
         let zone = settings.zone.clone();
         let never_votes = !settings.may_vote;
         let priority = settings.voter_priority;
+        let application_version = settings.application_version.as_ref().map(ToString::to_string);
         let command = Command::Announce(Box::new(Announcement {
             address: settings.address.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: join_versions(env!("CARGO_PKG_VERSION"), application_version.as_deref()),
             formats: settings.agreed_formats,
             candidacy: Candidacy { zone, never_votes, stop_stage, priority },
         }));

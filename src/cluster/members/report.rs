@@ -13,7 +13,7 @@ use crate::base::time::timeouts;
 use crate::base::vec_map::VecMap;
 use crate::cluster::replication::disk::DiskRoom;
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
-use crate::state_machine::{Member, MemberChange, Membership, StopStage};
+use crate::state_machine::{Member, MemberChange, Membership, StopStage, split_versions};
 
 /// How long a voter that the quorum needs stays after the last announcement of any member. The
 /// signals that stop a whole cluster arrive at different times, and the last member needs the
@@ -153,6 +153,7 @@ impl<'a> ReportedMembers<'a> {
         let progress = self.report().members.get(&member.id);
         let age = self.cx.leader_report_age().unwrap_or_default();
         let silence = progress.and_then(|progress| progress.silence).map(Duration::from_nanos);
+        let (version, application_version) = split_versions(&member.version);
         MemberInfo {
             id: member.id,
             name: member.name.clone(),
@@ -166,7 +167,8 @@ impl<'a> ReportedMembers<'a> {
             zone: member.candidacy.zone.clone(),
             voter_priority: member.candidacy.priority,
             has_final_role: self.has_final_role(member),
-            version: Some(member.version.clone()).filter(|version| !version.is_empty()),
+            version: Some(version.to_owned()).filter(|version| !version.is_empty()),
+            application_version: application_version.map(str::to_owned),
             formats: member.formats,
             replaces: member.replaces,
             lag: progress.and_then(|progress| progress.lag),

@@ -18,7 +18,7 @@ use crate::cluster::io::{DiskInput, Output, ReplicaInput, RequestInput, Response
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchHub;
 use crate::requests::{HashResult, LeaseAgent, PendingWrites, WriteOwner};
-use crate::state_machine::{Effect, StateMachine};
+use crate::state_machine::{Effect, Member, StateMachine};
 
 /// The part of a node that exists with and without a [`RaftReplica`](super::RaftReplica).
 pub struct ServingState {
@@ -166,7 +166,9 @@ impl ServingState {
     pub fn finish_iteration(&mut self) {
         let Self { cx, leader_history, .. } = self;
         self.leases.respond_if_sessions_ended(cx, leader_history.is_missing);
-        self.reads.on_applied(cx, self.machine.applied().0);
+        if !is_version_overstated(cx, &self.machine) {
+            self.reads.on_applied(cx, self.machine.applied().0);
+        }
         if cx.due == DueWork::All {
             // Some watchers end after three election timeouts without a leader.
             let is_leaderless = leader_history.update(cx);
@@ -235,4 +237,17 @@ impl ServingState {
         }
         Ok(())
     }
+}
+
+/// Returns whether this member was rolled back, and the state still has its newer version.
+///
+/// A gate could open for that version, so the member completes no linearizable read, and is not
+/// ready, until its announcement is applied.
+fn is_version_overstated(cx: &Context, machine: &StateMachine) -> bool {
+    if cx.is_announced {
+        return false;
+    }
+    let stated = machine.members().get(cx.identity.node).and_then(Member::application_version);
+    let running = cx.settings.application_version.as_ref();
+    stated.is_some_and(|stated| running.is_none_or(|running| running.is_older_than(&stated)))
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::retention::RetentionPolicy;
+use crate::base::application_version::ApplicationVersion;
 use crate::base::format::FormatRange;
 use crate::base::time::timeouts;
 use crate::config::BufferBudget;
@@ -55,6 +56,7 @@ pub struct ReplicationSettings {
     pub seeds: Vec<String>,
     pub token: String,
     pub zone: Option<String>,
+    pub application_version: Option<ApplicationVersion>,
     pub may_vote: bool,
     pub voter_priority: u8,
     /// The target number of voters for a new cluster, if this node bootstraps it.
@@ -146,6 +148,7 @@ pub fn test_settings() -> ReplicationSettings {
         seeds: Vec::new(),
         token: String::new(),
         zone: None,
+        application_version: None,
         may_vote: true,
         voter_priority: 0,
         voters: 1,

@@ -42,7 +42,7 @@ pub(super) fn read_input(
             RequestInput::Values { request_id, missing: MissingValues { files, stubs }, deadline }
         }
         ReadRequest::Lookup(lookup) => match &**lookup {
-            Lookup::Lease(_) => linearizable,
+            Lookup::Lease(_) | Lookup::Outdated(_) => linearizable,
             Lookup::CurrentTurn(request) if request.query.token.is_none() => linearizable,
             Lookup::Hash(_) => RequestInput::Pin { request_id },
             Lookup::CurrentTurn(_)
@@ -80,6 +80,9 @@ pub(super) fn run(core: &Core, lookup: &Lookup) -> Result<Response> {
             let found = request.keys.iter().filter_map(|key| view.get(key));
             let leases = Vec::from_iter(found.map(|kv| kv.lease_or_zero()));
             request.respond(machine.leases().clients_of(&leases).into_iter().collect())
+        }
+        Lookup::Outdated(request) => {
+            request.respond(machine.describe_outdated(&request.version, request.names_clients))
         }
         Lookup::MemberNames(request) => {
             let members = core.member_list().members.into_iter();

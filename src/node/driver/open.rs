@@ -311,6 +311,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         seeds: config.seeds.clone(),
         token: config.cluster_token.clone(),
         zone: config.zone.clone(),
+        application_version: config.parse_application_version().expect("the settings are valid"),
         may_vote: config.may_vote,
         voter_priority: config.voter_priority,
         voters: config.effective_voters(),

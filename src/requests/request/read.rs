@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Request, requests};
+use crate::base::application_version::ApplicationVersion;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::base::members::MemberList;
@@ -68,6 +69,9 @@ requests! {
     /// Returns the turn of an entry in its wait queue. For an entry that does not exist yet, every
     /// result but `Granted` is linearizable.
     CurrentTurn { query: TurnQuery } -> Turn;
+    /// Describes the members and the clients whose application is older than `version`. The result
+    /// is linearizable. A client sends it from format 2 on.
+    Outdated { version: ApplicationVersion, names_clients: bool } -> Vec<String>;
 }
 
 // The missing tags belong to `ChangeWait`.
@@ -82,6 +86,7 @@ impl_encode!(enum Lookup {
     11: Clock(request),
     12: ClientNames(request),
     14: CurrentTurn(request),
+    19: Outdated(request),
 });
 impl_encode!(struct Lease { lease, filter, with_keys });
 impl_encode!(struct Leases { filter, after });
@@ -93,6 +98,7 @@ impl_encode!(struct MemberNames);
 impl_encode!(struct Clock);
 impl_encode!(struct ClientNames { keys });
 impl_encode!(struct CurrentTurn { query });
+impl_encode!(struct Outdated { version, names_clients });
 
 /// How recent the state of a member must be for a read. By default, the read is linearizable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

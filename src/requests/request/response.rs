@@ -35,6 +35,7 @@ pub enum Response {
     ClientNames(Vec<(LeaseId, String)>),
     Turn(Turn),
     Handed(Box<HandedJobs>),
+    Outdated(Vec<String>),
 }
 
 /// The type of the response to a [`TypedRequest`](super::TypedRequest).
@@ -87,6 +88,7 @@ response_values! {
     u64: (now) = (Clock(now));
     Vec<(LeaseId, String)>: (names) = (ClientNames(names));
     Turn: (turn) = (Turn(turn));
+    Vec<String>: (outdated) = (Outdated(outdated));
     Option<Box<HandedJobs>>: (Some(handed)) = (Handed(handed)), (None) = (Done);
 }
 

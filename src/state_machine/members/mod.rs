@@ -53,8 +53,8 @@ pub struct Member {
     pub learner: bool,
     /// The newest boot that the member has announced.
     pub boot: BootId,
-    /// The library version that the member announced for `boot`. Empty before the first
-    /// announcement.
+    /// The [versions](Announcement::version) that the member announced for `boot`. Empty before
+    /// the first announcement.
     pub version: String,
     /// The formats that the member agreed to use when it announced `boot`.
     pub formats: Option<FormatRange>,
@@ -154,7 +154,7 @@ impl Candidacy {
 pub struct Announcement {
     /// The member's address, if its `Config` sets one.
     pub address: Option<String>,
-    /// The version of the library.
+    /// The version of the library, followed by the version of the application (`versions.rs`).
     pub version: String,
     /// The formats to which the member agrees.
     pub formats: FormatRange,

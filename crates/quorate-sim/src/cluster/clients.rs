@@ -40,11 +40,22 @@ impl Cluster {
     /// # }
     /// ```
     pub fn connect(&self, name: &str, access: Access) -> Call<Store> {
-        self.start_client(name, access).1
+        self.start_client(name, access, None).1
+    }
+
+    /// Like [`connect`](Self::connect), for a client that states the
+    /// [version of its application](quorate::client::Connector::application_version).
+    pub fn connect_with_version(&self, name: &str, access: Access, version: &str) -> Call<Store> {
+        self.start_client(name, access, Some(version)).1
     }
 
     /// Like [`connect`](Self::connect), but also returns the position of the client.
-    pub(crate) fn start_client(&self, name: &str, access: Access) -> (usize, Call<Store>) {
+    pub(crate) fn start_client(
+        &self,
+        name: &str,
+        access: Access,
+        version: Option<&str>,
+    ) -> (usize, Call<Store>) {
         let mut world = self.shared.world.lock();
         let position = world.add_client(name, access);
         let id = world.cx.rng.number();
@@ -52,8 +63,8 @@ impl Cluster {
             Arc::clone(&world.clients.get(position).expect("the client was just added").host);
         drop(world);
         let (client, store) = Client::create(host, id, "*");
-        spawn_host(&self.shared, client, position);
-        (position, Client::connect(&store, || Ok(())))
+        spawn_host(&self.shared, Arc::clone(&client), position);
+        (position, client.connect(&store, version.map(str::to_owned), || Ok(())))
     }
 
     /// Returns the member to which the oldest running client with this name has a connection.

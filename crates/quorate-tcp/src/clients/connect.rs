@@ -78,6 +78,7 @@ pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect 
 /// - `QUORATE_ENDPOINTS` has the members' ports for clients, as `HOST:PORT,..`.
 /// - `QUORATE_CREDENTIALS` has the path of this client's [file](Tls::from_credentials).
 /// - `QUORATE_CLUSTER_TOKEN` is optional, and has the [token](Connect::cluster_token).
+/// - `QUORATE_APPLICATION_VERSION` is optional, and has the [version](Connect::application_version).
 ///
 /// ```no_run
 /// # async fn example() -> quorate::Result<()> {
@@ -155,6 +156,7 @@ pub fn administer(
                 _certificates: None,
                 dialer: Arc::new(dialer),
                 token: ANY_TOKEN.to_owned(),
+                application_version: None,
             }),
         )
     };
@@ -202,6 +204,19 @@ impl Connect {
         self
     }
 
+    /// States the [version of your application](quorate::Config::application_version) in this
+    /// client, usually `env!("CARGO_PKG_VERSION")`.
+    ///
+    /// The client then counts for [`Store::wait_for_version`], and keeps a session for that. So
+    /// state a version only if the client shares its version numbers with the replicas. An invalid
+    /// version fails the call with [`Config`](ErrorKind::Config).
+    pub fn application_version(mut self, version: impl Into<String>) -> Self {
+        if let Some(Ok(connector)) = &mut self.connector {
+            connector.application_version = Some(version.into());
+        }
+        self
+    }
+
     /// Blocks the thread until a member has accepted the client.
     ///
     /// # Errors
@@ -244,6 +259,7 @@ struct TcpConnector {
     _certificates: Option<ScopedTask>,
     dialer: Arc<ClientDialer>,
     token: String,
+    application_version: Option<String>,
 }
 
 impl TcpConnector {
@@ -259,9 +275,13 @@ impl TcpConnector {
             check_path("the path", path.as_ref()).map_err(io::Error::other)?;
             client_credentials(path)
         })?;
-        let token = std::env::var_os("QUORATE_CLUSTER_TOKEN").filter(|token| !token.is_empty());
-        let token = token.map_or(ANY_TOKEN.into(), |token| token.to_string_lossy().into_owned());
-        Ok(Self { token, ..Self::new([endpoints], Some(tls))? })
+        let optional = |name| {
+            let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
+            Some(value.to_string_lossy().into_owned())
+        };
+        let token = optional("QUORATE_CLUSTER_TOKEN").unwrap_or_else(|| ANY_TOKEN.into());
+        let application_version = optional("QUORATE_APPLICATION_VERSION");
+        Ok(Self { token, application_version, ..Self::new([endpoints], Some(tls))? })
     }
 
     fn new(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Option<Tls>) -> quorate::Result<Self> {
@@ -289,6 +309,7 @@ impl TcpConnector {
             _certificates: monitor.map(|monitor| ScopedTask::spawn(&runtime.handle, monitor)),
             dialer: Arc::new(ClientDialer { resolvers, fixed: None, tls, runtime }),
             token: ANY_TOKEN.to_owned(),
+            application_version: None,
         })
     }
 }
@@ -302,6 +323,10 @@ impl Connector for TcpConnector {
 
     fn cluster_token(&self) -> &str {
         &self.token
+    }
+
+    fn application_version(&self) -> Option<&str> {
+        self.application_version.as_deref()
     }
 }
 

@@ -70,7 +70,7 @@ pub fn serve(
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
     let private = bind(dashboard_address).map_err(|error| explain("dashboard", error))?;
-    let http = HttpListener::new(node, &runtime, public, private, None)?;
+    let http = HttpListener::new(node, &runtime, public, private, probes(node))?;
     let member = node.status().name;
     let dashboard = http.dashboard_url();
     log_event(|| {
@@ -90,15 +90,13 @@ pub struct HttpListener {
 }
 
 impl HttpListener {
-    /// Serves the probes on `public`, and the dashboard on `private`. Both belong to `runtime`.
-    ///
-    /// The port of the probes also serves `metrics`.
+    /// Serves `probes` on `public`, and the dashboard on `private`. Both belong to `runtime`.
     pub(crate) fn new(
         node: &Node,
         runtime: &ChosenRuntime,
         public: TcpListener,
         private: TcpListener,
-        metrics: Option<Router>,
+        probes: Router,
     ) -> io::Result<Self> {
         let probes_address = public.local_addr()?;
         let dashboard_address = private.local_addr()?;
@@ -111,7 +109,6 @@ impl HttpListener {
         if dashboard_address.ip().is_loopback() {
             dashboard = dashboard.layer(from_fn(check_host));
         }
-        let probes = probes(node).merge(metrics.unwrap_or_default());
         let tasks = [(public, probes), (private, dashboard)]
             .map(|(listener, routes)| ScopedTask::spawn(&runtime.handle, accept(listener, routes)));
         Ok(Self {

@@ -48,7 +48,19 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
 /// # }
 /// ```
 pub fn probes<S: Clone + Send + Sync + 'static>(node: &Node) -> Router<S> {
-    Router::new().route("/live", get(live)).route("/ready", get(ready)).with_state(node.monitor())
+    probes_with(node, || None)
+}
+
+/// Like [`probes`], but `/ready` also fails while `obstacle` returns a body for it.
+pub(crate) fn probes_with<S: Clone + Send + Sync + 'static>(
+    node: &Node,
+    obstacle: impl Fn() -> Option<String> + Clone + Send + Sync + 'static,
+) -> Router<S> {
+    let ready = get(async move |monitor: State<Monitor>| match obstacle() {
+        Some(text) => unavailable(text),
+        None => ready(monitor).await.into_response(),
+    });
+    Router::new().route("/live", get(live)).route("/ready", ready).with_state(node.monitor())
 }
 
 /// Returns the routes of the dashboard and of its JSON, for a server of your own.
@@ -120,11 +132,13 @@ async fn overview_json(State(OverviewCache { monitor, last }): State<OverviewCac
     });
     match refresh.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(json) => respond("application/json", json),
-        Err(reason) => {
-            let text = respond("text/plain; charset=utf-8", reason.into());
-            (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
-        }
+        Err(reason) => unavailable(reason),
     }
+}
+
+fn unavailable(reason: String) -> Response {
+    let text = respond("text/plain; charset=utf-8", reason.into());
+    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
 /// Encodes an overview, and adds to each queue the arguments for the commands of the page.
@@ -149,4 +163,4 @@ fn respond(content_type: &'static str, body: Bytes) -> Response {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -20,11 +20,14 @@
  * @typedef {{ name: string, count: number, workers: Record<string, number[]> }} Shards
  * @typedef {{ name: string, connections: number, addresses: string[] }} Connections
  * @typedef {{ name: string, role: string, is_raft_leader: boolean, zone: string | null,
- *   voter_priority: number, address: string, lag: number | null, obstacle: string | null }} Member
+ *   voter_priority: number, application_version: string | null, address: string,
+ *   lag: number | null, obstacle: string | null }} Member
+ * @typedef {{ name: string, application_version: string, count: number }} ClientVersion
  * @typedef {{ problem: string, remedy: string }} Alarm
  * @typedef {{ name: string, cluster: string, state: string, term: number, is_ready: boolean,
  *   is_stalled: boolean, data_age: Duration | null, quota_bytes: number, members: Member[],
- *   alarms: Alarm[], store: { keys: number, leases: number, revision: number | bigint,
+ *   client_versions: ClientVersion[], alarms: Alarm[],
+ *   store: { keys: number, leases: number, revision: number | bigint,
  *   live_bytes: number, history_bytes: number } }} NodeSummary
  * @typedef {{ node: NodeSummary, locks: WaitQueue[], queues: Queue[], schedules: Schedule[],
  *   groups: Group[], shards: Shards[], clients: Connections[], omitted: string[] }} Overview
@@ -282,6 +285,7 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
       items: node.members,
       columns: {
         role: (it) => word(it.is_raft_leader ? "Raft leader" : it.role),
+        version: (it) => it.application_version && word(it.application_version),
         zone: (it) => it.zone && word(it.zone),
         priority: (it) => (it.voter_priority ? number(it.voter_priority) : null),
         address: (it) => word(it.address),
@@ -374,6 +378,13 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
             ? firstLines(addresses.map((it) => word(it)), connections, "quorate clients")
             : null,
       },
+    }),
+    table({
+      title: "Versions",
+      heading: "Versions of clients",
+      command: "quorate status",
+      items: node.client_versions,
+      columns: { version: (it) => word(it.application_version), clients: (it) => number(it.count) },
     }),
     space(node),
     omissions(omitted),

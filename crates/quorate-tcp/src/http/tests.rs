@@ -20,7 +20,7 @@ fn fetch_as(address: SocketAddr, host: &str, path: &str) -> String {
 }
 
 #[track_caller]
-fn check(address: SocketAddr, path: &str, code: u16) -> String {
+pub(crate) fn check(address: SocketAddr, path: &str, code: u16) -> String {
     let response = fetch_as(address, "localhost:8081", path);
     assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{path}: {response}");
     response

@@ -7,6 +7,7 @@
 //! | `dev.rs` | the dev mode: one replica without set-up |
 //! | `memory.rs` | the default budget for the memory, in a container |
 //! | `prometheus.rs` | the route `/metrics` |
+//! | `readiness.rs` | the holds that keep `/ready` failing |
 //! | `roles.rs` | the work that a replica runs and stops |
 //! | `signals.rs` | SIGTERM and Ctrl-C |
 //! | `supervisor.rs` | the first readiness, and the beginning of the stop |
@@ -16,6 +17,7 @@ mod environment;
 mod memory;
 #[cfg(feature = "prometheus")]
 mod prometheus;
+mod readiness;
 mod roles;
 mod settings;
 mod signals;
@@ -32,9 +34,12 @@ use std::{fmt, io};
 
 use axum::Router;
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use quorate::{Config, Error, ErrorKind, Escaped, Node, Result, Store};
 
 use self::memory::with_default_budget;
+pub use self::readiness::ReadinessHold;
+use self::readiness::ReadinessHolds;
 pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::{ReplicaPorts, name_directory};
@@ -42,7 +47,7 @@ use self::signals::stop_on_signal;
 use self::supervisor::{CLOSE_TIMEOUT, StopStage, Supervisor};
 use crate::clients::bind;
 use crate::dev_folder::DevFolder;
-use crate::http::HttpListener;
+use crate::http::{HttpListener, probes_with};
 use crate::logging::log_event;
 use crate::runtime::{ChosenRuntime, close_node};
 use crate::scoped_task::ScopedTask;
@@ -77,6 +82,9 @@ pub struct Replica {
     clients: Box<dyn Borrow<ClientListener> + Send + Sync>,
     http: HttpListener,
     node: Node,
+    holds: ReadinessHolds,
+    /// Keeps `/ready` failing until `run` takes it.
+    hold_until_run: Mutex<Option<ReadinessHold>>,
     supervisor: Arc<Supervisor>,
     _supervisor_task: ScopedTask,
     _metrics_task: Option<ScopedTask>,
@@ -98,7 +106,8 @@ impl Replica {
     ///
     /// Until the node is first [ready](Node::wait_ready), the calls of its [store](Self::store)
     /// wait without a limit, unless they have their own timeout. So `main` can read its data before
-    /// [`run`](Self::run), even if the other machines start minutes later.
+    /// [`run`](Self::run), even if the other machines start minutes later. `/ready` fails until
+    /// `run` is called, but the node joins its cluster, votes and serves clients meanwhile.
     ///
     /// From this call on, SIGTERM and Ctrl-C stop the replica instead of ending the process. Before
     /// `run`, and while the replica waits for its cluster, that closes the node after the
@@ -154,8 +163,13 @@ impl Replica {
         };
         let ReplicaSettings { access, dev, stop_delay, .. } = settings;
         let access = move |client: &str| access.get(client).cloned();
+        let holds = ReadinessHolds::default();
+        let hold_until_run = Mutex::new(Some(holds.add(&"the application has not called `run`")));
+        let shown = holds.clone();
+        let routes = probes_with(&node, move || shown.describe());
+        let routes = routes.merge(metrics.unwrap_or_default());
         // The dashboard comes first, so that the CLI gets its address as soon as it can connect.
-        let http = HttpListener::new(&node, &runtime, probes, dashboard, metrics)
+        let http = HttpListener::new(&node, &runtime, probes, dashboard, routes)
             .map_err(|error| failed("serve the probes", &error))?;
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
@@ -175,6 +189,8 @@ impl Replica {
             clients: Box::new(clients),
             http,
             node,
+            holds,
+            hold_until_run,
             supervisor,
             _supervisor_task: task,
             _metrics_task: metrics_task,
@@ -183,6 +199,9 @@ impl Replica {
     }
 
     /// Runs `roles` until the replica stops, and then closes the node.
+    ///
+    /// `/ready` can succeed from this call on, unless the application
+    /// [holds it back](Self::hold_readiness).
     ///
     /// The replica shares its process with a voter, so it keeps running when work fails. The work
     /// of `lead` and of `hold` then runs again. Work that returns `Ok` ends only its own role.
@@ -224,6 +243,7 @@ impl Replica {
     /// A panic that ends a `Task` or a loop stops the replica, and continues after the stop.
     pub async fn run<E: From<Error>>(&self, roles: impl Roles<E>) -> Result<(), E> {
         self.supervisor.begin_run();
+        drop(self.hold_until_run.lock().take());
         let worked = roles.run_in(self).await;
         self.stopping().await;
         let halt = self.node.halted().now_or_never();
@@ -236,6 +256,36 @@ impl Replica {
         }
         worked?;
         Ok(closed?)
+    }
+
+    /// Makes `/ready` fail until the result is dropped, so that a rollout and a load balancer wait.
+    ///
+    /// The node still votes and serves its clients, and [`Node::wait_ready`] does not change. Take
+    /// the hold before [`run`](Self::run), so that the replica is never ready too early. Several
+    /// holds can exist together. The routes of [`http::probes`](crate::http::probes) ignore them.
+    ///
+    /// The body of `/ready` shows the first 200 characters of `reason` as plain text, for up to 8
+    /// holds. That port has no login, so the reason must contain no secret.
+    ///
+    /// Do not hold the readiness until [all replicas are updated](Store::wait_for_version): the
+    /// rollout would never reach the second replica.
+    ///
+    /// ```no_run
+    /// # async fn connect_to_database() -> anyhow::Result<()> { Ok(()) }
+    /// # async fn example(replica: quorate_tcp::Replica) -> anyhow::Result<()> {
+    /// let hold = replica.hold_readiness("connecting to the database");
+    /// let service = quorate_tcp::Task::new(async {
+    ///     connect_to_database().await?;
+    ///     drop(hold);
+    ///     replica.stopping().await;
+    ///     anyhow::Ok(())
+    /// });
+    /// replica.run(service).await
+    /// # }
+    /// ```
+    #[doc(alias("set_ready", "not_ready", "readiness_gate"))]
+    pub fn hold_readiness(&self, reason: impl fmt::Display) -> ReadinessHold {
+        self.holds.add(&reason)
     }
 
     /// Stops the replica, as SIGTERM does. The call returns immediately.

@@ -186,6 +186,23 @@ impl ReplicaSettings {
         self
     }
 
+    /// Sets the [version of your application](Config::application_version) in the settings of the
+    /// node. It replaces `QUORATE_APPLICATION_VERSION`.
+    ///
+    /// ```no_run
+    /// # async fn example() -> quorate::Result<()> {
+    /// use quorate_tcp::{Replica, ReplicaSettings};
+    ///
+    /// let settings = ReplicaSettings::from_env()?.application_version(env!("CARGO_PKG_VERSION"));
+    /// let replica = Replica::open(settings).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn application_version(self, version: impl Into<String>) -> Self {
+        Self { node: self.node.application_version(version), ..self }
+    }
+
     /// Checks the settings of the node, and returns where the replica listens.
     pub(super) fn ports(&self) -> Result<ReplicaPorts> {
         let address = if self.dev.is_some() {

@@ -43,7 +43,7 @@ fn run(data: &[u8]) -> (usize, usize) {
     let (sender, deferred) = mpsc::channel();
     let host = Arc::new(ManualHost { now: AtomicU64::new(1), deferred: sender });
     let (client, store) = Client::create(Arc::<ManualHost>::clone(&host), 7, "*");
-    let connect = Client::connect(&store, || Ok(()));
+    let connect = Arc::clone(&client).connect(&store, None, || Ok(()));
     let mut case = DeceivedClient {
         member: ServingMember::new(),
         host,

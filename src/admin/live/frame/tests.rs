@@ -99,7 +99,9 @@ fn the_replies_to_an_administrator_match_their_fixture() {
     ];
     replies.extend(rows().into_iter().map(Box::new).map(AdminReply::Row));
     replies.extend(summaries().into_iter().map(Box::new).map(AdminReply::Summary));
-    let added = [AdminReply::DashboardUrl("url".into())];
+    let version =
+        ClientVersion { name: "name".into(), application_version: "1.2.3".into(), count: 4 };
+    let added = [AdminReply::DashboardUrl("url".into()), AdminReply::ClientVersions(vec![version])];
     assert_complete_fixture("administrator-replies", &replies, &added);
 }
 
@@ -182,6 +184,7 @@ fn summary(state: MemberState) -> NodeSummary {
         address: "address".into(),
         is_voter: true,
         version: "version".into(),
+        application_version: None,
     };
     let store = StateStatus {
         format: Format::FIRST,
@@ -202,6 +205,7 @@ fn summary(state: MemberState) -> NodeSummary {
         is_raft_leader: true,
         zone: Some("zone".into()),
         voter_priority: 2,
+        application_version: None,
         lag: Some(3),
         obstacle: Some("obstacle".into()),
     };
@@ -219,6 +223,7 @@ fn summary(state: MemberState) -> NodeSummary {
         quota_bytes: 7,
         target_voters: 3,
         members: roles.map(member).into(),
+        client_versions: Vec::new(),
         alarms: vec![Alarm::new(AlarmKind::Quota, "problem", "remedy")],
         may_read_all: true,
     }

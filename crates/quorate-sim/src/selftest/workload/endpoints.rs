@@ -85,7 +85,7 @@ impl Endpoints {
     /// Returns the name and the process of a new client, and the call that connects it.
     fn start_client(&self, kind: &str, access: Access) -> (String, ProcessId, Call<Store>) {
         let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.as_slice().len());
-        let (position, connect) = self.cluster.start_client(&name, access);
+        let (position, connect) = self.cluster.start_client(&name, access, None);
         let process = self.cluster.client_process(position);
         self.replay.lock().clients.add(process.node, name.clone());
         (name, process, connect)

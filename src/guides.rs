@@ -94,7 +94,7 @@ guides! {
     job_rules "reference/" "job-rules" "access" "clock-jumps" "overlapping-runs"
         "runners-of-schedules" "time-zones";
     jobs "guides/" "jobs" "exactly-once" "order";
-    kubernetes "guides/" "kubernetes" "roll-back";
+    kubernetes "guides/" "kubernetes" "roll-back" "update";
     leaders_and_roles "guides/" "leaders-and-roles" "campaign-and-observe" "keeping-a-role";
     life_of_a_member "reference/" "life-of-a-member" "healing" "priorities" "sick-members"
         "voters-and-standbys";
@@ -105,10 +105,11 @@ guides! {
     metrics "reference/" "metrics" "log-events" "serving-the-metrics";
     moving_from_etcd "guides/" "moving-from-etcd";
     operations "guides/" "operations" "deleted-directory" "diverged-members" "full-disk"
-        "lost-values" "two-histories" "unmerged-files" "grow" "roll-out-a-new-version"
+        "lost-values" "two-histories" "unmerged-files" "grow" "restart-a-node"
         "rare-events";
     cli "reference/" "cli" "commands-for-a-cluster";
     questions "guides/" "questions";
+    rollouts "guides/" "rollouts" "be-ready-only-when-you-serve" "roll-back";
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
         "the-first-start" "one-replica" "sharing-a-runtime" "stopping" "variables";
     schedules "guides/" "schedules" "change-or-delete-a-schedule" "missed-and-overlapping-runs"

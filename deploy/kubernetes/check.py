@@ -54,11 +54,13 @@ class PodMetrics(http.server.BaseHTTPRequestHandler):
         store = self.server.store
         raised = store.alarms.get(name, [])
         store.scrapes += 1
+        if raised is not None and "halted" not in raised and not store.works(name):
+            raised = [*raised, "not_ready"]
         if raised is None:
             return self.send_error(404)
         self.send_response(200)
         self.end_headers()
-        for kind in ["slow_call", "voter_lagging", "link_cut"]:
+        for kind in ["slow_call", "voter_lagging", "link_cut", "not_ready", "halted"]:
             labels = f'cluster="1",member="{name}",kind="{kind}"'
             self.wfile.write(f"quorate_alarm{{{labels}}} {int(kind in raised)}\n".encode())
 
@@ -132,7 +134,7 @@ def is_ready(pod):
 
 
 class Store:
-    """The manifests in a namespace of their own. Fails as soon as too few pods are ready."""
+    """The manifests in a namespace of their own. Fails as soon as too few members work."""
 
     def __init__(self, stack, plane, manifests, namespace):
         self.stack, self.plane, self.manifests, self.namespace = stack, plane, manifests, namespace
@@ -140,6 +142,8 @@ class Store:
         self.updater, self.pods, self.needed = None, {}, 0
         # A pod with one of these pairs of name and version does not become ready.
         self.broken = set()
+        # Such a pod does not become ready either, but its member works.
+        self.held = set()
         # The kinds of the alarms of each pod, or `None` for a pod that serves no metrics.
         self.alarms = {}
         self.scrapes = 0
@@ -163,11 +167,12 @@ class Store:
         """Checks the quorum, and moves each pod one step further in its start or its stop."""
         self.pods = {pod["metadata"]["name"]: pod for pod in self.get("/api/v1", "pods")["items"]}
         stopping = [name for name, pod in self.pods.items() if is_stopping(pod)]
-        assert len(self.ready()) >= self.needed, \
-            f"the quorum is lost: ready {list(self.ready())}, stopping {stopping}"
+        working = [name for name in self.pods if self.works(name)]
+        assert len(working) >= self.needed, \
+            f"the quorum is lost: working {working}, stopping {stopping}"
         for name, pod in self.pods.items():
             path = f"/api/v1/namespaces/{self.namespace}/pods/{name}"
-            is_healthy = (name, version_of(pod)) not in self.broken
+            is_healthy = (name, version_of(pod)) not in self.broken | self.held
             if name in stopping:
                 # A real stop takes long enough for the controller of the budget to notice it.
                 budgets = self.get("/apis/policy/v1", "poddisruptionbudgets")["items"]
@@ -191,6 +196,17 @@ class Store:
                 return self.run_kubelet()
             assert time.monotonic() < deadline, f"timed out waiting for {what}"
             time.sleep(0.3)
+
+    def works(self, name):
+        """Returns whether the member of a pod is ready, even if its application is not."""
+        pod = self.pods.get(name)
+        if not pod or is_stopping(pod) or pod["status"]["phase"] != "Running":
+            return False
+        return (name, version_of(pod)) not in self.broken
+
+    def running(self):
+        """Returns the version of each pod whose member works."""
+        return {name: version_of(pod) for name, pod in self.pods.items() if self.works(name)}
 
     def ready(self):
         """Returns the version of each ready pod."""
@@ -306,7 +322,39 @@ def alarms_do_not_delay_an_unready_pod(store):
     store.apply_new_image()
     store.start_update()
     store.wait_for_output("evicted store-0")
-    assert store.scrapes == 0, "update.sh has asked for the alarms"
+
+
+def rollback_of_a_held_voter_waits_for_alarms(store):
+    store.held.add(("store-2", NEW))
+    store.apply_new_image()
+    store.start_update()
+    store.wait("a held pod", lambda: store.running().get("store-2") == NEW)
+    store.needed = len(PODS)
+    store.wait_for_output("protects store-1 store-0\n")
+
+    # The budget allows this eviction, but the writes need the held voter while another one lags.
+    store.alarms = {"store-0": ["voter_lagging"]}
+    store.kubectl("rollout", "undo", "statefulset/store")
+    store.wait_for_output("store-0 has the alarm voter_lagging")
+    store.needed = QUORUM
+    store.alarms = {}
+    store.finish_update(OLD)
+
+
+def update_replaces_several_held_pods(store):
+    store.held = {(name, OLD) for name in PODS[:2]}
+    status = lambda: store.get("/apis/policy/v1", "poddisruptionbudgets/store")["status"]
+    store.wait("two held pods", lambda: status()["currentHealthy"] == 1)
+    # While the third member is down, the quorum needs both held pods.
+    store.broken = {("store-2", OLD)}
+    store.alarms = {"store-2": ["halted"]}
+    store.wait_for_ready({})
+    store.apply_new_image()
+    store.start_update()
+    store.wait_for_output("protects store-2 store-1 store-0\n")
+    store.broken, store.alarms = set(), {}
+    store.wait_for_output("deleted store-1")
+    store.finish_update(NEW)
 
 
 def update_needs_the_budget(store):
@@ -345,7 +393,8 @@ def pods_reserve_what_they_may_use(store):
 
 SCENARIOS = [update_completes, update_waits_for_an_unready_pod,
              rollback_replaces_the_unready_pod_first, update_waits_for_alarms,
-             alarms_do_not_delay_an_unready_pod, update_needs_the_budget,
+             alarms_do_not_delay_an_unready_pod, rollback_of_a_held_voter_waits_for_alarms,
+             update_replaces_several_held_pods, update_needs_the_budget,
              clients_reach_only_ready_pods, pods_reserve_what_they_may_use]
 
 

@@ -2,10 +2,13 @@
 # Replaces each pod of the StatefulSet `store` that differs from its template, and waits until all
 # pods are ready. Run it after an update or a rollback. It is safe to interrupt it and run it again.
 #
-# The script only requests evictions. The API server refuses an eviction while the disruption budget
-# needs the pod. The budget knows only readiness, so the script also keeps a ready pod while an alarm
-# says that the others may not form a quorum. `--ignore-alarms` turns that off. All other arguments
-# go to kubectl, for example `--namespace staging`.
+# The script requests evictions. The API server refuses an eviction while the disruption budget
+# needs the pod. The budget knows only readiness, so the script also keeps a pod with a working member
+# while an alarm says that the others may not form a quorum. `--ignore-alarms` turns that off. All
+# other arguments go to kubectl, for example `--namespace staging`.
+#
+# A pod is *held* if its member works, but its application keeps it unready. The budget counts such
+# a pod as down, so it refuses every eviction while two pods are held. The script then deletes one.
 set -euo pipefail
 name=store
 metrics_port=7002
@@ -37,12 +40,25 @@ evict() {
   esac
 }
 
+# read_metrics POD: prints the metrics of a pod, or why they are unreadable.
+read_metrics() {
+  "${kubectl[@]}" get --request-timeout 5s \
+    --raw "/api/v1/namespaces/$namespace/pods/$1:$metrics_port/proxy/metrics" 2>&1
+}
+
+# is_held POD: succeeds if the member of an unready pod is ready, and has room on its disk.
+is_held() {
+  local output
+  output=$(read_metrics "$1") &&
+    grep -q '^quorate_alarm{.*kind="not_ready".*} 0' <<<"$output" &&
+    ! grep -qE '^quorate_alarm\{.*kind="(disk_full|halted)".*\} 1' <<<"$output"
+}
+
 # find_risks POD...: prints a line for each reason why the restart of a pod could stop the writes.
 find_risks() {
   local pod output kind
   for pod in "$@"; do
-    if ! output=$("${kubectl[@]}" get --request-timeout 5s \
-      --raw "/api/v1/namespaces/$namespace/pods/$pod:$metrics_port/proxy/metrics" 2>&1); then
+    if ! output=$(read_metrics "$pod"); then
       echo "  cannot read the alarms of $pod (needs QUORATE_METRICS and pods/proxy): $output"
     elif ! grep -q '^quorate_alarm{' <<<"$output"; then
       echo "  cannot read the alarms of $pod: its metrics lack quorate_alarm"
@@ -56,7 +72,7 @@ find_risks() {
   done
 }
 
-# Since when all pods are ready and without these alarms. It is empty while they are not.
+# Since when all pods are ready or held, and without these alarms. It is empty while they are not.
 healthy_since=
 while true; do
   fields='{.metadata.namespace},{.spec.replicas},{.metadata.generation},'
@@ -73,12 +89,25 @@ while true; do
     {{- end}}{{end}}' | { grep -E "^$name-[0-9]+ " || true; } | sort -r)
   outdated=$(awk -v revision="$revision" 'NF && $2 != revision { print $1 }' <<<"$pods")
   finished=$(grep -c " $revision True$" <<<"$pods" || true)
-  ready=$(grep -c " True$" <<<"$pods" || true)
+  count=$(grep -c . <<<"$pods" || true)
+  unready=$(awk 'NF && $3 != "True" { print $1 }' <<<"$pods")
+
+  # The unready pods that are held, and those whose member does not work. Spaces surround each name.
+  held=' ' failed=' '
+  for pod in $unready; do
+    if $checks_alarms && is_held "$pod"; then held+="$pod "; else failed+="$pod "; fi
+  done
+  # A working member is replaced only while all members work, and an unready one comes first.
+  candidates=
+  if $checks_alarms && [[ $failed == ' ' ]] && ((count >= replicas)); then
+    for pod in $outdated; do
+      if [[ $held == ' ' || $held == *" $pod "* ]]; then candidates+=" $pod"; fi
+    done
+  fi
 
   risks=
   checked_at=$SECONDS
-  if $checks_alarms && [[ -n $outdated ]] && ((ready >= replicas)) &&
-    ! grep -qv " True$" <<<"$pods"; then
+  if [[ -n $candidates ]]; then
     # shellcheck disable=SC2046 # The names of pods have no spaces.
     risks=$(find_risks $(cut -d ' ' -f 1 <<<"$pods"))
     if [[ -n $risks ]]; then healthy_since=; else healthy_since=${healthy_since:-$checked_at}; fi
@@ -97,18 +126,24 @@ while true; do
     report "waiting, because a restart could stop the writes (--ignore-alarms continues):
 $risks"
   elif [[ -n $healthy_since ]] && ((checked_at - healthy_since < watch_seconds)); then
-    report "all pods are ready: watching their alarms for $watch_seconds s"
+    report "all members work: watching their alarms for $watch_seconds s"
   else
     progress="waiting: $finished of $replicas pods are up to date and ready" refused=
     for pod in $outdated; do
-      # Another pod is unready, but it may have become ready just now. The budget would then allow
-      # the eviction of this pod before the alarms are checked.
-      if $checks_alarms && [[ -z $healthy_since ]] && grep -q "^$pod .* True$" <<<"$pods"; then
+      # Another pod is unready, but the budget can still allow the eviction of this working member:
+      # if this pod is held, or if the other one has become ready just now.
+      if $checks_alarms && [[ $failed != *" $pod "* && "$candidates " != *" $pod "* ]]; then
         refused+=" $pod"
         continue
       fi
       if evict "$pod"; then
         progress="evicted $pod" refused= healthy_since=
+        break
+      fi
+      # No drain can stop another pod meanwhile, because the budget refuses it too.
+      if [[ $held == *" $pod "* ]] && (($(wc -w <<<"$held") > 1)); then
+        "${kubectl[@]}" delete pod "$pod" --wait=false --ignore-not-found >/dev/null
+        progress="deleted $pod, because several pods are held" refused= healthy_since=
         break
       fi
       refused+=" $pod"

@@ -24,9 +24,9 @@ impl Store {
     ///
     /// - Every member counts with the [version](crate::Config::application_version) of its last
     ///   start, also while it is down. A member without a version is older than any version.
-    /// - A client counts only if it [states a version](crate::client::Connector::application_version),
-    ///   so the CLI does not. It counts until it disconnects, or until its session expires: 10
-    ///   seconds after its last contact, or six election timeouts if that is longer.
+    /// - A client counts only if it [states one](crate::client::Connector::application_version),
+    ///   so the CLI does not. It counts until it disconnects, or until its session expires. The
+    ///   TTL is 10 seconds, or the minimum for the sessions of a client if that is longer.
     ///
     /// The check is linearizable, and costs one read if no process is older. Otherwise the call
     /// repeats it twice per election timeout. It has no [timeout](Call::timeout) by default, and
@@ -36,9 +36,9 @@ impl Store {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use quorate::LocalCluster;
     ///
-    /// let cluster = LocalCluster::open_with(1, |config| config.application_version("1.9")).wait()?;
+    /// let open = quorate::LocalCluster::open_with(1, |config| config.application_version("1.9"));
+    /// let cluster = open.wait()?;
     /// let store = cluster.store(0)?;
     /// store.wait_for_version("1.9.0").wait()?;
     ///

@@ -4,7 +4,7 @@
 //!
 //! | process | where its version is | until |
 //! |---|---|---|
-//! | member | in its announcement, after the version of the library | it starts again, or is removed |
+//! | member | in its announcement, after the version of the library | its next start or removal |
 //! | client | in the scope of a lease that it renews | the lease ends |
 //!
 //! So a member of the first release stores the same state, and a member that is rolled back to

@@ -81,6 +81,7 @@ mod unknown_fields;
 mod unnamed_members;
 mod values_on_disk;
 mod verification;
+mod versions;
 mod via;
 mod watch;
 mod watch_options;

@@ -126,6 +126,7 @@ pub(crate) fn running_member(member: &MemberSummary) -> Row {
         ("raft_leader", Flag(member.is_raft_leader)),
         ("zone", optional(member.zone.as_ref(), text)),
         ("voter_priority", Number(member.voter_priority.into())),
+        ("application_version", optional(member.application_version.as_ref(), text)),
         ("lag", optional(member.lag, Number)),
         ("obstacle", optional(member.obstacle.as_ref(), text)),
     ]

@@ -131,6 +131,8 @@ def a_working_cluster(page: Page) -> None:
         expect(section(page, "Groups")).to_contain_text("10.1.0.2:8080 = draining (m0)")
         expect(section(page, "Groups")).to_contain_text("billing = billing 1.4 (client billing)")
         expect(section(page, "Clients of m0")).to_contain_text("10.0.0.9:41022")
+        expect(cell(row(page, "m1", "Members"), "version")).to_have_text("1.5.0")
+        expect(cell(row(page, "billing", "Versions of clients"), "version")).to_have_text("1.4.0")
 
         def queue(name: str, column: str) -> Locator:
             return cell(row(page, name, "Queues"), column)

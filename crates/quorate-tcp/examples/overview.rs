@@ -32,7 +32,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 async fn main() -> anyhow::Result<()> {
     let name = std::env::args().nth(1).unwrap_or("billing".into());
     let instances: usize = std::env::args().nth(2).map_or(Ok(5), |count| count.parse())?;
-    let cluster = LocalCluster::new(3, |at, config| config.zone(format!("zone-{at}")))?;
+    let cluster = LocalCluster::new(3, |at, config| {
+        config.zone(format!("zone-{at}")).application_version("1.5")
+    })?;
     for member in 0..3 {
         cluster.start(member).await?;
     }
@@ -41,7 +43,7 @@ async fn main() -> anyhow::Result<()> {
     let server = node.client_server();
     let client_name = name.clone();
     let accept = move || server.accept_from(&client_name, "10.0.0.9:41022", Access::all());
-    let client = connect(LocalConnector::new(accept)).await?;
+    let client = connect(LocalConnector::new(accept).application_version("1.4")).await?;
     let cli = serve_clients_without_tls(&node, "127.0.0.1:0", Access::all())?;
     let http = http::serve(&node, "127.0.0.1:0", "127.0.0.1:0")?;
     println!("{}\n{}", http.dashboard_url(), cli.local_addr());

@@ -21,6 +21,7 @@ mod stalls;
 mod standbys;
 mod strangers;
 mod upgrades;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

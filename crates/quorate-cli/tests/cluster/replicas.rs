@@ -21,6 +21,7 @@ use std::{env, fs};
 use quorate::Access;
 use quorate_tcp::internals::{ProcessCluster, ProcessSignal, TestProcess, eventually};
 use quorate_tcp::{Replica, ReplicaSettings, Task, Tls};
+use serde_json::{Value, json};
 
 use super::{MINUTE, NAMES, check_timeout, ports, program, run, try_check};
 
@@ -33,6 +34,10 @@ async fn process() -> anyhow::Result<()> {
     if kind == "client" {
         quorate_tcp::connect_from_env().await?.put("from", "worker").await?;
         return Ok(());
+    }
+    if kind == "lasting client" {
+        let _store = quorate_tcp::connect_from_env().await?;
+        return pending().await;
     }
     if kind == "dev" {
         return dev::replica().await;
@@ -330,4 +335,36 @@ fn an_expired_file_is_listed_with_a_warning() {
     for expected in ["worker.pem has expired", "2020-01-02T00:00:00Z"] {
         service.check("credentials", 0, expected);
     }
+}
+
+/// VER-7
+#[test]
+fn the_status_shows_the_versions_of_the_application() {
+    let mut service = Service::new();
+    for (at, version) in ["1.9", "v1.10.0", ""].into_iter().enumerate() {
+        let mut command = service.replica(at, "members.pem");
+        command.env("QUORATE_APPLICATION_VERSION", version);
+        service.processes.start(NAMES[at], command).wait_for("the replica is listening");
+    }
+    service.check("bootstrap --node a", 0, "");
+    let mut client = service.command("lasting client", "worker.pem");
+    client.env("QUORATE_APPLICATION_VERSION", "1.8");
+    eventually(|| try_check(service.program("put k v"), 0, ""));
+    service.processes.start("worker", client);
+
+    let members =
+        BTreeMap::from([("a", json!("1.9.0")), ("b", json!("1.10.0")), ("c", json!(null))]);
+    let clients = json!([{ "client": "worker", "application_version": "1.8.0", "count": 1 }]);
+    service.wait_for("status --json", |text| {
+        let status: Value = serde_json::from_str(text).unwrap_or_default();
+        let has_versions = |member: &&Value| {
+            member["version"] == env!("CARGO_PKG_VERSION")
+                && member["application_version"] == members[member["name"].as_str().unwrap()]
+        };
+        let listed = status["members"].as_array().into_iter().flatten();
+        listed.filter(has_versions).count() == 3 && status["client_versions"] == clients
+    });
+    service
+        .wait_for("status", |text| ["1.8.0", "1.9.0", "1.10.0"].iter().all(|v| text.contains(v)));
+    service.check("members --json", 0, r#""application_version":"1.10.0""#);
 }

@@ -78,7 +78,8 @@ pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect 
 /// - `QUORATE_ENDPOINTS` has the members' ports for clients, as `HOST:PORT,..`.
 /// - `QUORATE_CREDENTIALS` has the path of this client's [file](Tls::from_credentials).
 /// - `QUORATE_CLUSTER_TOKEN` is optional, and has the [token](Connect::cluster_token).
-/// - `QUORATE_APPLICATION_VERSION` is optional, and has the [version](Connect::application_version).
+/// - `QUORATE_APPLICATION_VERSION` is optional, and has the
+///   [version](Connect::application_version).
 ///
 /// ```no_run
 /// # async fn example() -> quorate::Result<()> {

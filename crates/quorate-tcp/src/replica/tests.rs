@@ -13,6 +13,7 @@ use quorate::{Config, LocalNetwork, Node};
 use super::environment::read_settings;
 use super::{Replica, ReplicaSettings, Task};
 use crate::dev_folder::DevFolder;
+use crate::http::tests::check;
 use crate::test_kit::wait_until;
 use crate::test_kit::{TestAuthority, reserve_port};
 use crate::tests::TIMEOUT;
@@ -273,6 +274,76 @@ async fn a_replica_stops_when_the_application_asks_or_a_loop_has_wrong_arguments
             result.map_err(|error| error.is_invalid()),
             if name.is_empty() { Err(true) } else { Ok(()) }
         );
+    }
+}
+
+/// Returns the body of `/ready`, after it has checked the status.
+#[track_caller]
+fn ready_body(replica: &Replica, code: u16) -> String {
+    let response = check(replica.http_listener().probes_addr(), "/ready", code);
+    assert!(response.contains("content-type: text/plain"), "{response}");
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
+}
+
+/// VER-6
+#[tokio::test]
+async fn a_replica_is_ready_only_in_run_and_without_a_hold() {
+    let members = TestAuthority::new();
+    let variables = format!("{};VOTERS=1", working_variables(&members));
+    let replica = Replica::open(read(&variables).unwrap()).await.unwrap();
+    let first = replica.hold_readiness("migrating");
+
+    // The cluster forms, and serves calls.
+    replica.node().bootstrap().await.unwrap();
+    replica.node().wait_ready(TIMEOUT).await.unwrap();
+    replica.store().put("k", "v").await.unwrap();
+    check(replica.http_listener().probes_addr(), "/live", 200);
+    let before_run = "not ready: the application has not called `run`\nnot ready: migrating\n";
+    assert_eq!(ready_body(&replica, 503), before_run);
+
+    let probe = Task::new(async {
+        let second = replica.hold_readiness("warming up");
+        assert_eq!(ready_body(&replica, 503), "not ready: migrating\nnot ready: warming up\n");
+        drop(first);
+        assert_eq!(ready_body(&replica, 503), "not ready: warming up\n");
+        tokio::spawn(async { drop(second) }).await.unwrap();
+        assert_eq!(ready_body(&replica, 200), "ready\n");
+        let _again = replica.hold_readiness("draining");
+        assert_eq!(ready_body(&replica, 503), "not ready: draining\n");
+        replica.stop();
+        quorate::Result::Ok(())
+    });
+    replica.run::<quorate::Error>(probe).await.unwrap();
+}
+
+/// VER-6
+#[tokio::test]
+async fn the_reasons_of_holds_are_bounded_and_stay_text() {
+    let folder = tempfile::tempdir().unwrap();
+    let replica = Replica::open(read(&dev_variables(folder.path())).unwrap()).await.unwrap();
+    let _forged = replica.hold_readiness("a\nready\u{1b}[2J\r\n");
+    let _long = Vec::from_iter((0..100).map(|_| replica.hold_readiness("ä".repeat(10_000))));
+    let body = ready_body(&replica, 503);
+    let lines = Vec::from_iter(body.lines());
+    assert_eq!(lines[1], r"not ready: a\nready\u{1b}[2J");
+    assert_eq!(lines[2..], vec![format!("not ready: {}", "ä".repeat(200)); 6]);
+}
+
+/// VER-1
+#[tokio::test]
+async fn a_replica_takes_its_version_from_the_code_or_else_from_a_variable() {
+    assert_fails("APPLICATION_VERSION=latest", "application_version", "such as 1.2.0").await;
+    let folder = tempfile::tempdir().unwrap();
+    let variables = format!("{};APPLICATION_VERSION= v1.2\r", dev_variables(folder.path()));
+    let settings = read(&variables).unwrap();
+    for (settings, expected) in
+        [(settings.clone(), "1.2.0"), (settings.application_version("2"), "2.0.0")]
+    {
+        let replica = Replica::open(settings).await.unwrap();
+        replica.store().wait_for_version(expected).timeout(TIMEOUT).await.unwrap();
+        let list = replica.node().members().list().await.unwrap();
+        assert_eq!(list.members[0].application_version.as_deref(), Some(expected));
+        replica.node().close(TIMEOUT).await.unwrap();
     }
 }
 

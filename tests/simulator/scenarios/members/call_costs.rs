@@ -88,6 +88,7 @@ const ROWS: &[Row] = &rows![
     "declaring one schedule": declaration,
     "pausing, resuming or triggering a schedule": schedule_changes,
     "`get` or `list` of schedules": schedule_reads,
+    "`wait_for_version`, if no process is older": open_gate,
     "from the due time of a schedule to the start of its job": scheduled_job,
 ];
 
@@ -340,6 +341,10 @@ async fn schedule_reads(probe: Probe) -> Result<()> {
     let schedules = declare(&probe).await?;
     probe.time(schedules.get("s")).await?;
     probe.time(schedules.list()).await.map(drop)
+}
+
+async fn open_gate(probe: Probe) -> Result<()> {
+    probe.time(probe.store.wait_for_version("1")).await
 }
 
 async fn scheduled_job(probe: Probe) -> Result<()> {

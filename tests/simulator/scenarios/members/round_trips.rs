@@ -21,7 +21,7 @@ type Cost = (u64, u64);
 impl MemberScenario {
     /// Creates a cluster that `a` leads, with fixed times for messages and syncs.
     pub(super) fn in_zones(voters: usize, standbys: &str) -> Self {
-        let scenario = Self::new(voters);
+        let scenario = Self::with(voters, |config| config.application_version("1"));
         if !standbys.is_empty() {
             scenario.start_replicas(standbys);
         }

@@ -363,7 +363,10 @@ fn the_frames_of_a_member_match_their_fixture() {
     let handed =
         HandedJobs { revision: REVISION, capacity: 300, jobs: Vec::new(), has_unread: true };
     let handed = MemberMessage::Reply { id: 1, response: Response::Handed(Box::new(handed)) };
-    assert_fixture_of(Format::SECOND, "member-frames", [risen, handed].map(encode));
+    let outdated = MemberMessage::Reply { id: 1, response: Response::Outdated(vec!["a".into()]) };
+    assert_fixture_of(Format::SECOND, "member-frames", [risen, handed, outdated].map(encode));
     let wait = wait::HandOver { queue: "queue".into(), lease: LEASE, after: REVISION }.into();
-    assert_fixture_of(Format::SECOND, "lookups", encode_lookup(&wait));
+    let version = crate::config::parse_version_setting("1.2.3").unwrap();
+    let outdated = read::Outdated { version, names_clients: true }.into();
+    assert_fixture_of(Format::SECOND, "lookups", [wait, outdated].iter().flat_map(encode_lookup));
 }

@@ -311,7 +311,7 @@ async fn a_replica_is_ready_only_in_run_and_without_a_hold() {
         let _again = replica.hold_readiness("draining");
         assert_eq!(ready_body(&replica, 503), "not ready: draining\n");
         replica.stop();
-        quorate::Result::Ok(())
+        Ok::<_, quorate::Error>(())
     });
     replica.run::<quorate::Error>(probe).await.unwrap();
 }

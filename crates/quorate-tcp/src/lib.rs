@@ -131,7 +131,7 @@ pub use clients::{
 };
 pub use quorate;
 #[cfg(feature = "replica")]
-pub use replica::{Replica, ReplicaSettings, Roles, Task};
+pub use replica::{ReadinessHold, Replica, ReplicaSettings, Roles, Task};
 pub use runtime::with_runtime;
 pub use tls::{ClientPortTls, Tls};
 pub use transport::TcpTransport;
@@ -188,6 +188,8 @@ mod pages {
     struct LeadersAndRoles;
     #[doc = include_str!("../../../docs/guides/locks.md")]
     struct Locks;
+    #[doc = include_str!("../../../docs/guides/rollouts.md")]
+    struct Rollouts;
     #[doc = include_str!("../../../docs/guides/schedules.md")]
     struct Schedules;
     #[doc = include_str!("../../../docs/guides/testing-your-service.md")]

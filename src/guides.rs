@@ -80,7 +80,7 @@ guides! {
     coordination_rules "reference/" "coordination-rules" "barriers" "elections" "groups-and-shards"
         "locks-for-remote-clients" "names-and-keys" "read-write-locks-and-semaphores" "two-holders"
         "when-a-crash-ends-a-session";
-    data_model "guides/" "data-model";
+    data_model "guides/" "data-model" "compaction" "typed-values";
     deployment "guides/" "deployment" ["deployment.svg"];
     differences_from_etcd "reference/" "differences-from-etcd";
     discovery "guides/" "discovery" "settings-that-reload";
@@ -93,7 +93,7 @@ guides! {
     http_service "guides/" "http-service" "fencing-a-database" "when-a-caller-hangs-up";
     job_rules "reference/" "job-rules" "access" "clock-jumps" "overlapping-runs"
         "runners-of-schedules" "time-zones";
-    jobs "guides/" "jobs" "exactly-once" "order";
+    jobs "guides/" "jobs" "coalescing" "exactly-once" "order";
     kubernetes "guides/" "kubernetes" "roll-back" "update";
     leaders_and_roles "guides/" "leaders-and-roles" "campaign-and-observe" "keeping-a-role";
     life_of_a_member "reference/" "life-of-a-member" "healing" "priorities" "sick-members"
@@ -109,7 +109,8 @@ guides! {
         "rare-events";
     cli "reference/" "cli" "commands-for-a-cluster";
     questions "guides/" "questions";
-    rollouts "guides/" "rollouts" "be-ready-only-when-you-serve" "roll-back";
+    rollouts "guides/" "rollouts" "be-ready-only-when-you-serve" "migrate-records" "roll-back";
+    records_and_controllers "guides/" "records-and-controllers";
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
         "the-first-start" "one-replica" "sharing-a-runtime" "stopping" "variables";
     schedules "guides/" "schedules" "change-or-delete-a-schedule" "missed-and-overlapping-runs"

@@ -116,8 +116,8 @@
 //! - Read keys without values: [`RangeRead::keys_only`](kv::RangeRead::keys_only); count them:
 //!   [`RangeRead::count_only`](kv::RangeRead::count_only)
 //! - Read a range that is too large for one response: [`Store::chunks`]
-//! - Read an old revision, or the next page of the same revision: [`Get::at`](kv::Get::at),
-//!   [`RangeRead::at`](kv::RangeRead::at)
+//! - Read a range page by page, also across processes: [`RangeRead::after`](kv::RangeRead::after)
+//! - Read an old revision: [`Get::at`](kv::Get::at), [`RangeRead::at`](kv::RangeRead::at)
 //! - Discard old revisions: [`Store::compact`], [`Config::retain_revisions`],
 //!   [`Config::retain_time`]; keep them: [`Config::retain_bytes`], [`Config::retain_all`]
 //!
@@ -171,6 +171,8 @@
 //! - Allow a handle only some keys: [`Store::restricted`], [`Access`]
 //! - Use the store from a process that is not a member: [`client`], [`Node::client_server`]
 //! - Store Rust types as values: `Store::typed`, with the feature `serde`
+//! - Update, index and reconcile such values: see
+//!   [records and controllers](guides::records_and_controllers)
 //!
 //! **Handle errors**
 //!
@@ -364,6 +366,26 @@ pub mod barrier {
     pub use crate::coordination::{Barrier, BarrierGuard, DoubleBarrier};
 }
 
+/// Controllers, which reconcile each record of a cache: see the
+/// [guide](guides::records_and_controllers).
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let sizes = store.scoped("sizes/").typed::<u32>().cache(..).await?;
+/// let lead = store.election("limiter").lead("host-1", async |leader| {
+///     let limit = sizes.reconcile(leader.store(), async |size| {
+///         size.store().update(size.key(), |size| *size = 100.min(*size)).await.map(drop)
+///     });
+///     limit.await
+/// });
+/// lead.await
+/// # }
+/// ```
+#[cfg(feature = "serde")]
+pub mod controller {
+    pub use crate::coordination::{Controller, Object};
+}
+
 /// Leader elections among the processes of an application.
 ///
 /// ```
@@ -437,9 +459,9 @@ pub mod kv {
     #[doc(hidden)]
     pub use crate::api::Attributes;
     pub use crate::api::{
-        ChunkIter, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, ExpiringPut, Get,
-        GetResponse, HashRead, HashResponse, NextChunk, Put, PutResponse, RangeChunks, RangeRead,
-        RangeResponse,
+        ChunkIter, ChunkedRead, Compact, CompactResponse, Cursor, Delete, DeleteResponse,
+        ExpiringPut, Get, GetResponse, HashRead, HashResponse, NextChunk, Put, PutResponse,
+        RangeChunks, RangeRead, RangeResponse,
     };
 }
 
@@ -536,8 +558,9 @@ pub mod queue {
 /// # Errors
 ///
 /// One rule applies to everything that runs until it is stopped: each [`RoleLoop`](role::RoleLoop),
-/// the [runner of schedules](schedule::ScheduleRunner), [`Cache::run`](watch::Cache::run), and the
-/// streams that follow an election, a group or shards. Such a loop ends only for these causes:
+/// the [runner of schedules](schedule::ScheduleRunner), a controller,
+/// [`Cache::run`](watch::Cache::run), and the streams that follow an election, a group or shards.
+/// Such a loop ends only for these causes:
 ///
 /// | cause | result |
 /// |---|---|
@@ -557,7 +580,7 @@ pub mod queue {
 ///
 /// A corrupt record affects only itself: the other schedules, shards, members of a group and keys
 /// of a cache continue. Likewise, an error of the work of a leader, a job or a shard, or of a
-/// single schedule, ends no loop by default, even if its kind is in the table.
+/// single schedule or object, ends no loop by default, even if its kind is in the table.
 pub mod role {
     pub use crate::coordination::{HolderOptions, OnFailure, RoleHandle, RoleLoop, RoleStatus};
 }
@@ -605,7 +628,7 @@ pub mod shards {
 pub mod txn {
     pub use crate::api::{
         IntoOperand, IntoOps, Isolation, OpResponse, Operand, Transact, TransactResponse,
-        Transaction, Txn, TxnOp, TxnResponse,
+        Transaction, TransactionRange, Txn, TxnOp, TxnResponse,
     };
 }
 
@@ -621,9 +644,9 @@ pub mod txn {
 #[cfg(feature = "serde")]
 pub mod typed {
     pub use crate::api::{
-        Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent,
-        TypedListing, TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch,
-        TypedWatcher,
+        CacheIndex, Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache,
+        TypedEvent, TypedListing, TypedRangeResponse, TypedRead, TypedStore, TypedTransaction,
+        TypedWatch, TypedWatcher,
     };
 }
 

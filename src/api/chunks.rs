@@ -94,7 +94,7 @@ pub(crate) struct ChunksQuery {
     skips_reserved: bool,
 }
 
-/// The chunks of a range. Created by [`Store::chunks`].
+/// The chunks of a range. Created by [`Store::chunks`], or with decoded items by a typed handle.
 ///
 /// It is a [`Stream`], but [`next`](Self::next) needs no other crate.
 /// [`into_iter`](IntoIterator::into_iter) returns a blocking iterator.
@@ -133,7 +133,13 @@ pub(crate) struct ChunksQuery {
 /// # Ok::<(), quorate::Error>(())
 /// ```
 #[must_use = "streams do nothing unless they are polled"]
-pub struct RangeChunks {
+pub struct RangeChunks<I = KeyValue> {
+    reader: ChunkReader,
+    /// Makes the items of a chunk. A typed handle decodes the values here.
+    convert: Box<dyn Fn(Vec<KeyValue>) -> Vec<I> + Send + Sync>,
+}
+
+struct ChunkReader {
     store: Store,
     revision: Revision,
     /// The query for the next page. Its keys have the prefix of the scope.
@@ -176,8 +182,8 @@ impl ChunksQuery {
         Self { first, max_keys: DEFAULT_CHUNK_KEYS, skips_reserved: true }
     }
 
-    fn stream(&self, store: &Store, revision: Revision, state: ChunksState) -> RangeChunks {
-        RangeChunks {
+    fn reader(&self, store: &Store, revision: Revision, state: ChunksState) -> ChunkReader {
+        ChunkReader {
             store: store.clone(),
             revision,
             query: ChunkQuery { at: Some(revision), ..self.first.clone() },
@@ -245,8 +251,8 @@ impl ReadQuery for ChunksQuery {
         _: Option<Instant>,
     ) -> Result<Steps<RangeChunks>> {
         let pin = reader.pin(self.first.at)?;
-        let chunks = self.stream(store, pin.revision(), ChunksState::Idle);
-        Ok(Steps::Done(RangeChunks { pin: Some(pin), ..chunks }))
+        let reader = self.reader(store, pin.revision(), ChunksState::Idle);
+        Ok(Steps::Done(RangeChunks::new(ChunkReader { pin: Some(pin), ..reader })))
     }
 
     fn to_lookup(&self, freshness: Freshness) -> read::Chunk {
@@ -259,16 +265,31 @@ impl ReadQuery for ChunksQuery {
         page: ChunkPage,
         _: Option<Instant>,
     ) -> Result<Steps<RangeChunks>> {
-        Ok(Steps::Done(self.stream(store, page.revision, ChunksState::Received(page))))
+        let reader = self.reader(store, page.revision, ChunksState::Received(page));
+        Ok(Steps::Done(RangeChunks::new(reader)))
     }
 }
 
 impl RangeChunks {
+    fn new(reader: ChunkReader) -> Self {
+        Self { reader, convert: Box::new(|kvs| kvs) }
+    }
+
+    #[cfg(feature = "serde")]
+    pub(super) fn convert<I>(
+        self,
+        convert: impl Fn(Vec<KeyValue>) -> Vec<I> + Send + Sync + 'static,
+    ) -> RangeChunks<I> {
+        RangeChunks { reader: self.reader, convert: Box::new(convert) }
+    }
+}
+
+impl<I> RangeChunks<I> {
     /// Returns the next chunk, or `None` after the end.
     ///
     /// Await it, or call [`wait`](NextChunk::wait) to block. Dropping the future loses no chunk.
     #[expect(clippy::should_implement_trait, reason = "returns a future")]
-    pub fn next(&mut self) -> NextChunk<'_> {
+    pub fn next(&mut self) -> NextChunk<'_, I> {
         NextChunk { chunks: self }
     }
 
@@ -276,7 +297,26 @@ impl RangeChunks {
     ///
     /// To receive the later changes, [watch](Store::watch) the range from the next revision on.
     pub fn revision(&self) -> Revision {
-        self.revision
+        self.reader.revision
+    }
+}
+
+impl ChunkReader {
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<KeyValue>>>> {
+        let chunk = loop {
+            if let Some(chunk) = self.take_chunk() {
+                break Some(Ok(chunk));
+            }
+            match ready!(self.poll_page(context)) {
+                Ok(Some(page)) => self.advance(page),
+                Ok(None) => break None,
+                Err(error) => break Some(Err(error)),
+            }
+        };
+        if matches!(self.state, ChunksState::Ended) {
+            self.pin = None;
+        }
+        Poll::Ready(chunk)
     }
 
     /// Returns the next page, or `None` after the end.
@@ -424,46 +464,33 @@ fn count_fitting(kvs: &[KeyValue], bytes: usize) -> usize {
     kvs.len()
 }
 
-impl Stream for RangeChunks {
-    type Item = Result<Vec<KeyValue>>;
+impl<I> Stream for RangeChunks<I> {
+    type Item = Result<Vec<I>>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let chunk = loop {
-            if let Some(chunk) = self.take_chunk() {
-                break Some(Ok(chunk));
-            }
-            match ready!(self.poll_page(context)) {
-                Ok(Some(page)) => self.advance(page),
-                Ok(None) => break None,
-                Err(error) => break Some(Err(error)),
-            }
-        };
-        if matches!(self.state, ChunksState::Ended) {
-            self.pin = None;
-        }
-        Poll::Ready(chunk)
+        self.reader.poll_chunk(context).map_ok(&self.convert)
     }
 }
 
-impl FusedStream for RangeChunks {
+impl<I> FusedStream for RangeChunks<I> {
     fn is_terminated(&self) -> bool {
-        matches!(self.state, ChunksState::Ended) && self.fetched.len() == 0
+        matches!(self.reader.state, ChunksState::Ended) && self.reader.fetched.len() == 0
     }
 }
 
-impl IntoIterator for RangeChunks {
-    type Item = Result<Vec<KeyValue>>;
-    type IntoIter = ChunkIter;
+impl<I> IntoIterator for RangeChunks<I> {
+    type Item = Result<Vec<I>>;
+    type IntoIter = ChunkIter<I>;
 
-    fn into_iter(self) -> ChunkIter {
+    fn into_iter(self) -> ChunkIter<I> {
         ChunkIter { chunks: self }
     }
 }
 
-impl fmt::Debug for RangeChunks {
+impl<I> fmt::Debug for RangeChunks<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RangeChunks")
-            .field("query", &self.query)
+            .field("query", &self.reader.query)
             .field("ended", &self.is_terminated())
             .finish_non_exhaustive()
     }
@@ -484,26 +511,26 @@ impl fmt::Debug for RangeChunks {
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
-pub struct NextChunk<'a> {
-    chunks: &'a mut RangeChunks,
+pub struct NextChunk<'a, I = KeyValue> {
+    chunks: &'a mut RangeChunks<I>,
 }
 
-impl NextChunk<'_> {
+impl<I> NextChunk<'_, I> {
     /// Blocks the thread until the next chunk arrives.
     ///
     /// Do not call this on a thread of an async runtime: await the future there.
-    pub fn wait(mut self) -> Option<Result<Vec<KeyValue>>> {
-        let store = self.chunks.store.clone();
+    pub fn wait(mut self) -> Option<Result<Vec<I>>> {
+        let store = self.chunks.reader.store.clone();
         store.block_on(None, |context| Pin::new(&mut self).poll(context)).unwrap_or_else(|| {
-            self.chunks.state = ChunksState::Ended;
-            self.chunks.pin = None;
+            self.chunks.reader.state = ChunksState::Ended;
+            self.chunks.reader.pin = None;
             Some(Err(store.shutdown_error()))
         })
     }
 }
 
-impl Future for NextChunk<'_> {
-    type Output = Option<Result<Vec<KeyValue>>>;
+impl<I> Future for NextChunk<'_, I> {
+    type Output = Option<Result<Vec<I>>>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut *self.chunks).poll_next(context)
@@ -512,16 +539,16 @@ impl Future for NextChunk<'_> {
 
 /// A blocking iterator over [`RangeChunks`].
 #[derive(Debug)]
-pub struct ChunkIter {
-    chunks: RangeChunks,
+pub struct ChunkIter<I = KeyValue> {
+    chunks: RangeChunks<I>,
 }
 
-impl Iterator for ChunkIter {
-    type Item = Result<Vec<KeyValue>>;
+impl<I> Iterator for ChunkIter<I> {
+    type Item = Result<Vec<I>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.chunks.next().wait()
     }
 }
 
-impl FusedIterator for ChunkIter {}
+impl<I> FusedIterator for ChunkIter<I> {}

@@ -34,6 +34,7 @@ pub(crate) mod call;
 mod chunks;
 mod cleanup;
 mod cluster;
+mod cursor;
 mod direct_reads;
 mod fence;
 pub(crate) mod kv;
@@ -74,6 +75,8 @@ pub(crate) use attributes::attributes_changed;
 pub use bootstrap::Bootstrap;
 pub(crate) use bootstrap::{bootstrap, check_above_revision};
 use cache::CacheCall;
+#[cfg(feature = "serde")]
+pub(crate) use cache::ChangeFeed;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheSubscription};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
@@ -81,6 +84,7 @@ use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, run_tracked};
 pub(crate) use cluster::{begin_stop, check_readiness, transfer_leader, wait_ready};
+pub use cursor::Cursor;
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{EndCause, Fence, KeyDeparture, run_fenced};
 use kv::DeleteMethod;
@@ -110,7 +114,7 @@ pub(crate) use session_hold::{
 };
 pub(crate) use stop::{StopCause, StopSignal, StopSource, run_unless};
 pub use store::Store;
-pub use transact::{Isolation, Transact, TransactResponse, Transaction};
+pub use transact::{Isolation, Transact, TransactResponse, Transaction, TransactionRange};
 pub(crate) use turns::{
     CreatedEntry, EntryWrite, check_not_own_lock, member_checks_tries, read_turn, turn_query,
     wait_for_own_releases, wait_for_turn,
@@ -120,8 +124,9 @@ pub use txn::{Compare, IntoOperand, IntoOps, Op, OpResponse, Operand, Txn, TxnOp
 pub(crate) use txn::{GrantReads, TakeResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
-    Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,
-    TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch, TypedWatcher,
+    CacheIndex, Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent,
+    TypedListing, TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch,
+    TypedWatcher,
 };
 pub(crate) use versions::state_version;
 pub use watch::{

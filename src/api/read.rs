@@ -4,10 +4,12 @@
 mod tests;
 
 use std::mem;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::cursor::{Cursor, Page, PagedQuery};
 use super::read_query::{Read, ReadQuery, impl_freshness_options, read_in_steps};
 use super::response::{GetResponse, Header, RangeResponse};
 use super::txn::{Op, OpKind};
@@ -150,7 +152,7 @@ impl ReadQuery for GetQuery {
     }
 
     fn to_lookup(&self, freshness: Freshness) -> read::Keys {
-        Query { at: self.at, ..Query::new(KeyRange::key(&self.key)) }.to_lookup(freshness)
+        range_lookup(Query { at: self.at, ..Query::new(KeyRange::key(&self.key)) }, freshness)
     }
 
     fn convert(
@@ -159,8 +161,8 @@ impl ReadQuery for GetQuery {
         response: TxnCommandResponse,
         _: Option<Instant>,
     ) -> Result<Steps<GetResponse>> {
-        let RangeResponse { header, mut kvs, .. } = convert_range(store, response)?;
-        Ok(Steps::Done(GetResponse { header, kv: kvs.pop() }))
+        let (revision, page) = single_range(response)?;
+        Ok(Steps::Done(get_response(store, revision, page)))
     }
 
     fn run(
@@ -197,7 +199,7 @@ impl From<Get> for Op {
 ///
 /// The response is a consistent snapshot, however many keys it contains. The keys are in ascending
 /// order by default. The whole response is held in memory. If the range may be large, set a
-/// [`limit`](Self::limit), or read it in chunks with [`Store::chunks`].
+/// [`limit`](Self::limit) and read it in [pages](Self::after), or use [`Store::chunks`].
 ///
 /// The read skips the keys of locks, queues and similar types: see
 /// [`include_reserved`](Self::include_reserved).
@@ -220,14 +222,17 @@ impl From<Get> for Op {
 ///     store.put(key, "sweep").await?;
 /// }
 ///
-/// let jobs = store.range(quorate::KeyRange::prefix("jobs/")).limit(2).await?;
-/// assert_eq!(jobs.kvs.len(), 2);
-/// assert_eq!(jobs.count, 3);
-///
-/// // Read the next page of the same snapshot.
-/// let after = [jobs.kvs[1].key(), b"\0"].concat();
-/// let next = store.range(after..b"jobs0".to_vec()).limit(2).at(jobs.header.revision).await?;
-/// assert_eq!(next.kvs[0].key(), b"jobs/3");
+/// let mut keys = 0;
+/// let mut cursor = None;
+/// loop {
+///     let page = store.range(quorate::KeyRange::prefix("jobs/")).limit(2).after(cursor).await?;
+///     keys += page.kvs.len();
+///     cursor = page.next;
+///     if cursor.is_none() {
+///         break;
+///     }
+/// }
+/// assert_eq!(keys, 3);
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
@@ -255,15 +260,20 @@ impl From<Get> for Op {
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct RangeRead {
-    pub(in crate::api) call: MethodCall<Read<Query>>,
+    call: RangeCall,
 }
 
 impl_call!(RangeRead -> RangeResponse);
 impl_freshness_options!(RangeRead);
 
 impl RangeRead {
+    pub(super) fn new(store: &Store, range: KeyRange) -> Self {
+        let query = RangeQuery { asked: PagedQuery::new(range), prepared: None };
+        Self { call: RangeCall(MethodCall::new(store, Read::new(query))) }
+    }
+
     fn query(&mut self) -> &mut Query {
-        &mut self.call.method_mut().query
+        &mut self.call.method_mut().query.asked.query
     }
 
     /// Reads the state at `revision`, like [`Get::at`].
@@ -277,6 +287,30 @@ impl RangeRead {
     /// The response contains the first keys in the requested order that pass the filters.
     pub fn limit(mut self, keys: usize) -> Self {
         self.query().limit = keys;
+        self
+    }
+
+    /// Reads the page after a [`Cursor`], or the first page for `None`.
+    ///
+    /// Pass the [`next`](RangeResponse::next) of the previous page, and repeat the range and the
+    /// options. All pages then show the revision of the first one, so no key is missed or repeated.
+    /// With the opposite [`order`](Self::order), the read returns the keys before the cursor.
+    ///
+    /// A member that has reached that revision needs no request to the Raft leader. The
+    /// [`count`](RangeResponse::count) covers only the keys after the cursor.
+    ///
+    /// The read fails with [`is_compacted`](crate::Error::is_compacted) if the cursor has expired.
+    /// It fails with [`is_invalid`](crate::Error::is_invalid) if the cursor was altered, or belongs
+    /// to another range, scope or cluster, and together with [`sort_by`](Self::sort_by).
+    pub fn after(mut self, cursor: impl Into<Option<Cursor>>) -> Self {
+        let read = self.call.method_mut();
+        read.query.asked.page = match cursor.into() {
+            Some(cursor) => {
+                read.freshness.at_least = read.freshness.at_least.max(cursor.revision);
+                Page::After(cursor)
+            }
+            None => Page::First,
+        };
         self
     }
 
@@ -353,35 +387,52 @@ impl RangeRead {
     }
 }
 
-pub(super) fn range_response(store: &Store, revision: Revision, page: RangePage) -> RangeResponse {
-    let header = Header::new(store, revision);
-    let kvs = store.scope().strip_kvs(page.kvs);
-    RangeResponse { header, kvs, more: page.more, count: page.count }
-}
+/// The call of a [`RangeRead`]. It adds the advice for an expired cursor to the error.
+#[derive(Debug)]
+struct RangeCall(MethodCall<Read<RangeQuery>>);
 
-/// Extracts the `RangeResponse` from the response that a range lookup has received.
-fn convert_range(store: &Store, mut response: TxnCommandResponse) -> Result<RangeResponse> {
-    match response.responses.pop() {
-        Some(OpCommandResponse::Range { revision, page }) => {
-            Ok(range_response(store, revision, page))
-        }
-        _ => Err(faulty_response("no range for the read of a range")),
+impl RangeCall {
+    fn method_mut(&mut self) -> &mut Read<RangeQuery> {
+        self.0.method_mut()
+    }
+
+    fn set_timeout(&mut self, timeout: Duration) {
+        self.0.set_timeout(timeout);
+    }
+
+    fn wait(&mut self) -> Result<RangeResponse> {
+        self.0.wait().map_err(|error| self.0.method().query.asked.explain(error))
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<RangeResponse>> {
+        self.0.poll(context).map_err(|error| self.0.method().query.asked.explain(error))
     }
 }
 
-impl ReadQuery for Query {
+#[derive(Debug)]
+struct RangeQuery {
+    asked: PagedQuery,
+    /// The query that a member runs. `None` before [`prepare`](ReadQuery::prepare).
+    prepared: Option<Query>,
+}
+
+impl RangeQuery {
+    fn prepared(&self) -> &Query {
+        self.prepared.as_ref().expect("a read is prepared before it runs")
+    }
+}
+
+impl ReadQuery for RangeQuery {
     type Lookup = read::Keys;
     type Response = RangeResponse;
 
     fn prepare(&mut self, store: &Store) -> Result<()> {
-        self.range = store.scope().full_range(self.range.clone())?;
-        store.scope().check_read(&self.range)
+        let query = self.prepared.insert(self.asked.to_query(store)?);
+        store.scope().check_read(&query.range)
     }
 
     fn to_lookup(&self, freshness: Freshness) -> read::Keys {
-        let txn =
-            TxnCommand { success: vec![OpCommand::Range(self.clone())], ..TxnCommand::default() };
-        read::Keys { txn, freshness }
+        range_lookup(self.prepared().clone(), freshness)
     }
 
     fn convert(
@@ -390,7 +441,8 @@ impl ReadQuery for Query {
         response: TxnCommandResponse,
         _: Option<Instant>,
     ) -> Result<Steps<RangeResponse>> {
-        convert_range(store, response).map(Steps::Done)
+        let (revision, page) = single_range(response)?;
+        Ok(Steps::Done(range_response(store, &self.asked, revision, page)))
     }
 
     fn run(
@@ -400,16 +452,48 @@ impl ReadQuery for Query {
         deadline: Option<Instant>,
     ) -> Result<Steps<RangeResponse>> {
         // The header reports the current revision, even if the read was at an older revision.
-        let current = self.at.map(|_| reader.revision());
-        read_in_steps(store, reader, self, deadline, move |store, page| {
-            range_response(store, page.revision.max(current.unwrap_or_default()), page)
+        let current = self.prepared().at.map(|_| reader.revision());
+        let asked = self.asked.clone();
+        read_in_steps(store, reader, self.prepared(), deadline, move |store, page| {
+            range_response(store, &asked, page.revision.max(current.unwrap_or_default()), page)
         })
     }
 }
 
 impl From<RangeRead> for Op {
     fn from(range: RangeRead) -> Self {
-        Self::of_request(&range.call, |read| Ok(OpKind::Range(read.query.clone())))
+        Self::of_request(&range.call.0, |read| Ok(OpKind::Range(read.query.asked.clone())))
+    }
+}
+
+pub(super) fn get_response(store: &Store, revision: Revision, mut page: RangePage) -> GetResponse {
+    let kv = page.kvs.pop().map(|kv| store.scope().strip_kv(kv));
+    GetResponse { header: Header::new(store, revision), kv }
+}
+
+pub(super) fn range_response(
+    store: &Store,
+    asked: &PagedQuery,
+    revision: Revision,
+    page: RangePage,
+) -> RangeResponse {
+    let header = Header::new(store, revision);
+    let next = asked.next_cursor(store, &page);
+    let kvs = store.scope().strip_kvs(page.kvs);
+    RangeResponse { header, kvs, more: page.more, count: page.count, next }
+}
+
+/// Returns the request with which a client reads a range.
+fn range_lookup(query: Query, freshness: Freshness) -> read::Keys {
+    let txn = TxnCommand { success: vec![OpCommand::Range(query)], ..TxnCommand::default() };
+    read::Keys { txn, freshness }
+}
+
+/// Returns the current revision and the page in the response to a [`range_lookup`].
+fn single_range(mut response: TxnCommandResponse) -> Result<(Revision, RangePage)> {
+    match response.responses.pop() {
+        Some(OpCommandResponse::Range { revision, page }) => Ok((revision, page)),
+        _ => Err(faulty_response("no range for the read of a range")),
     }
 }
 

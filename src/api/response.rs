@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::Store;
+use crate::api::{Cursor, Store};
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::mvcc::KeyValue;
 use crate::state_machine::queue::{JobEffect, JobResponse, JobState, generated_id, receipt};
@@ -94,6 +94,9 @@ pub struct RangeResponse {
     /// The number of keys in the range, regardless of the limit and the filters. Reserved keys that
     /// the read [skips](crate::kv::RangeRead::include_reserved) do not count.
     pub count: u64,
+    /// The cursor for the [next page](crate::kv::RangeRead::after). `None` after the last page, and
+    /// if the read is not sorted by key.
+    pub next: Option<Cursor>,
 }
 
 impl IntoIterator for RangeResponse {

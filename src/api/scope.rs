@@ -80,6 +80,11 @@ impl Scope {
         std::iter::successors(self.fence(), |fence| fence.outer())
     }
 
+    /// Returns whether this scope has all fences of `other`.
+    pub(super) fn has_fences_of(&self, other: &Self) -> bool {
+        other.fence().is_none_or(|innermost| self.fences().any(|fence| fence == innermost))
+    }
+
     /// Fails if this process knows that a fence is lost.
     pub(crate) fn check_fences(&self) -> Result<()> {
         // `is_lost` also checks the outer fences.

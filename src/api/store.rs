@@ -15,7 +15,7 @@ use crate::api::{
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{IntoBytes, KeyRange, Query};
+use crate::mvcc::{IntoBytes, KeyRange};
 use crate::requests::{Backend, ConnectionState, control};
 
 /// A handle to the data of a cluster, created by [`Node::store`](crate::Node::store), or for a
@@ -103,6 +103,36 @@ impl Store {
         self.with_scope(self.scope.restricted(access))
     }
 
+    /// Returns this handle with the fence of `holder`, the store of a guard, a leadership or a job.
+    ///
+    /// The new handle keeps the scope and the access of this one. Its writes commit only while the
+    /// role is held, and its loops stop with the work of the role. Use it for a handle that was
+    /// created before the role was gained, such as one in the state of a service.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](Error::is_invalid) if `holder` has no fence, belongs to another node or
+    /// client, or lacks a fence that this handle has.
+    ///
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// let tasks = store.scoped("tasks/");
+    /// let leadership = store.election("scheduler").campaign("me").wait()?;
+    /// let tasks = tasks.fenced_by(leadership.store())?;
+    /// tasks.put("7", "running").wait()?;
+    ///
+    /// leadership.resign().wait()?;
+    /// assert_eq!(tasks.put("7", "done").wait().unwrap_err().kind(), quorate::ErrorKind::Lost);
+    /// # Ok::<(), quorate::Error>(())
+    /// ```
+    pub fn fenced_by(&self, holder: &Self) -> Result<Self> {
+        if holder.scope.fence().is_none() {
+            let text = "the holder has no fence: pass the store of a guard, a leadership or a job";
+            return Err(Error::invalid(text));
+        }
+        self.with_fences_of(holder)
+    }
+
     /// Returns a handle whose writes get a share of their own when the node is busy.
     ///
     /// All names get equal shares of the cost of the writes, and so do the handles without a name
@@ -161,7 +191,7 @@ impl Store {
     /// Reads the keys of `range`: see [`RangeRead`].
     #[doc(alias("list", "scan"))]
     pub fn range(&self, range: impl Into<KeyRange>) -> RangeRead {
-        RangeRead { call: MethodCall::new(self, Read::new(Query::of_data(range.into()))) }
+        RangeRead::new(self, range.into())
     }
 
     /// Reads the keys of `range` in chunks, all at one revision: see [`ChunkedRead`].

@@ -45,6 +45,21 @@ impl Store {
         self.with_scope(self.scope.with_fence(None))
     }
 
+    /// Returns this handle with the fences of `holder`, which may have none.
+    pub(crate) fn with_fences_of(&self, holder: &Self) -> Result<Self> {
+        if !self.shares_backend_with(holder) {
+            return Err(Error::invalid("the holder belongs to another node or client"));
+        }
+        if !holder.scope.has_fences_of(&self.scope) {
+            return Err(Error::invalid(
+                "the handle has a fence that the holder lacks: acquire the inner guard through the \
+                 store of the outer one",
+            ));
+        }
+        let fenced = self.scope.with_fence(holder.scope.fence().cloned());
+        Ok(self.with_scope(fenced.with_holder(holder.scope.holder())))
+    }
+
     /// Returns this handle without its fences. Its requests may use the reserve of `holder`.
     pub(crate) fn for_holder(&self, holder: HolderId) -> Self {
         self.with_scope(self.scope.with_fence(None).with_holder(Some(holder)))

@@ -13,10 +13,14 @@
 //! The revision after a conflict was the newest one at some time during the call. A later attempt
 //! that writes nothing is therefore a linearizable read as it is, and needs no check.
 
+mod attempt;
+mod range;
+mod read_set;
 #[cfg(test)]
 mod tests;
 mod transaction;
 mod turn;
+mod view;
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -25,8 +29,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+pub use self::range::TransactionRange;
 pub use self::transaction::Transaction;
 use self::turn::CallTurn;
+#[cfg(feature = "serde")]
+pub(super) use self::view::TransactionView;
 use super::call::polled_after_completion;
 use super::response::Header;
 use super::txn::TxnRequest;
@@ -118,7 +125,7 @@ pub enum Isolation {
 ///
 /// Before the request returns an error of the function, it checks the reads of the function. This
 /// check has the same requirements as a commit: the reads must be within `max_txn_ops`, and a
-/// majority of the members must be available. After a conflict, the reads are known to be recent
+/// majority of the voters must be available. After a conflict, the reads are known to be recent
 /// enough, and only a fenced handle checks them again.
 ///
 /// ```
@@ -155,6 +162,8 @@ struct TransactOptions {
     isolation: Isolation,
     max_attempts: u32,
     skips_reserved: bool,
+    /// Whether the log confirms the fences of the handle even if the function writes nothing.
+    fences_reads: bool,
     timeout: Option<Duration>,
     /// Whether the calling thread blocks, and so can write the log for the node.
     is_blocking: bool,
@@ -190,6 +199,7 @@ where
         isolation: Isolation::default(),
         max_attempts: MAX_ATTEMPTS,
         skips_reserved: true,
+        fences_reads: true,
         timeout: None,
         is_blocking: false,
     }));
@@ -216,7 +226,8 @@ where
     F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     E: From<Error>,
 {
-    let TransactOptions { isolation, max_attempts, skips_reserved, timeout, .. } = *options.lock();
+    let TransactOptions { isolation, max_attempts, skips_reserved, fences_reads, timeout, .. } =
+        *options.lock();
     let max_attempts = max_attempts.max(1);
     let mut has_conflicted = false;
     for attempts in 1..=max_attempts {
@@ -241,6 +252,14 @@ where
         let respond = |revision| {
             let header = Header::new(store, revision);
             result.map(|value| TransactResponse { header, value, attempts })
+        };
+        let unfenced;
+        let store = if txn.is_read_only() && !fences_reads {
+            store.scope().check_fences()?;
+            unfenced = store.unfenced();
+            &unfenced
+        } else {
+            store
         };
         if has_conflicted && txn.is_read_only() && store.scope().fence().is_none() {
             return respond(revision);
@@ -294,6 +313,13 @@ where
     /// [`RangeRead::include_reserved`](crate::kv::RangeRead::include_reserved).
     pub fn include_reserved(self) -> Self {
         self.options.lock().skips_reserved = false;
+        self
+    }
+
+    /// Makes an attempt that writes nothing a plain read, also through a fenced handle.
+    #[cfg(feature = "serde")]
+    pub(super) fn fencing_only_writes(self) -> Self {
+        self.options.lock().fences_reads = false;
         self
     }
 

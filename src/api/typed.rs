@@ -10,6 +10,7 @@
 
 mod cache;
 mod finite;
+mod index;
 mod merge;
 mod read;
 mod redact;
@@ -29,14 +30,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::cache::TypedCache;
+pub use self::index::CacheIndex;
 pub use self::read::TypedRead;
 pub use self::transaction::TypedTransaction;
 pub use self::watch::{TypedBatch, TypedEvent, TypedListing, TypedWatch, TypedWatcher};
-use super::CacheBuilder;
 use super::kv::{Delete, Put};
 use super::read::{Get, RangeRead};
 use super::response::{GetResponse, Header, RangeResponse};
 use super::write_back::Merge;
+use super::{CacheBuilder, ChunkedRead, Cursor, RangeChunks};
 use crate::api::Store;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue};
@@ -172,8 +174,9 @@ fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> R
 /// another source, such as a stream or a previous value, use [`decode`](Self::decode).
 ///
 /// Puts, deletions and reads can also be operations of a transaction. The handle creates
-/// [queues](Self::queue) and [caches](Self::cache) of `T` too. For a function that runs as a
-/// transaction, see [`Transaction::typed`](crate::txn::Transaction::typed).
+/// [queues](Self::queue) and [caches](Self::cache) of `T` too. [`update`](Self::update)
+/// changes one value atomically, and [`within`](Self::within) uses the handle in a function that
+/// runs as a transaction. See the [guide](crate::guides::records_and_controllers).
 ///
 /// The handle reaches the same keys as the [`Store`] that it was created from, which may be
 /// [scoped](crate::Store::scoped).
@@ -331,6 +334,8 @@ pub struct TypedRangeResponse<T> {
     pub more: bool,
     /// The number of keys in the range, regardless of the limit and the filters.
     pub count: u64,
+    /// The cursor for the [next page](RangeRead::after). `None` after the last page.
+    pub next: Option<Cursor>,
 }
 
 impl<T> IntoIterator for TypedRangeResponse<T> {
@@ -346,6 +351,21 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     pub(crate) fn new(store: Store, codec: C) -> Self {
         let partial_reads = Arc::clone(&store.backend().caller_state().partial_reads);
         Self { store, codec: Arc::new(StoreCodec { codec, partial_reads }), values: PhantomData }
+    }
+
+    /// Returns a handle to the keys that start with `prefix`, like [`Store::scoped`].
+    #[must_use]
+    pub fn scoped(&self, prefix: impl IntoBytes) -> Self {
+        self.with_store(self.store.scoped(prefix))
+    }
+
+    /// Returns this handle with the fence of `holder`, such as the store of a leadership.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Store::fenced_by`].
+    pub fn fenced_by(&self, holder: &Store) -> Result<Self> {
+        Ok(self.with_store(self.store.fenced_by(holder)?))
     }
 
     /// Writes an owned or borrowed `value` under `key`: see [`Put`].
@@ -381,6 +401,19 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
         TypedRead::new(read, &self.codec, |codec, response| decode_range(&**codec, response))
     }
 
+    /// Reads the keys of `range` in [chunks](ChunkedRead), and decodes their values.
+    ///
+    /// A value that cannot be decoded is a [`DecodeError`] in its chunk, and hides no other key.
+    pub fn chunks(
+        &self,
+        range: impl Into<KeyRange>,
+    ) -> TypedRead<ChunkedRead, RangeChunks<Result<Typed<T>, DecodeError>>> {
+        TypedRead::new(self.store.chunks(range), &self.codec, |codec, chunks| {
+            let codec = Arc::clone(codec);
+            Ok(chunks?.convert(move |kvs| decode_items(&codec, kvs)))
+        })
+    }
+
     /// Deletes a key, or the keys of a range: see [`Delete`].
     pub fn delete(&self, range: impl Into<KeyRange>) -> Delete {
         self.store.delete(range)
@@ -393,9 +426,11 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Creates a copy of a range that stays up to date: see [`TypedCache`].
     pub fn cache(&self, range: impl Into<KeyRange>) -> TypedRead<CacheBuilder, TypedCache<T, C>> {
-        let cache = self.store.cache(range);
-        TypedRead::new(cache, &self.codec, |codec, cache| {
-            Ok(TypedCache::new(cache?, Arc::clone(codec)))
+        let store = self.store.clone();
+        TypedRead::new(self.store.cache(range), &self.codec, move |codec, cache| {
+            let records =
+                Self { store: store.clone(), codec: Arc::clone(codec), values: PhantomData };
+            Ok(TypedCache::new(cache?, records))
         })
     }
 
@@ -457,6 +492,13 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     pub(crate) fn shared_codec(&self) -> Arc<StoreCodec<C>> {
         Arc::clone(&self.codec)
+    }
+}
+
+impl<T, C> TypedStore<T, C> {
+    /// Returns a handle with the same codec. `store` must have the same backend.
+    pub(crate) fn with_store(&self, store: Store) -> Self {
+        Self { store, codec: Arc::clone(&self.codec), values: PhantomData }
     }
 }
 
@@ -532,14 +574,20 @@ fn decode_range<T>(
     codec: &StoreCodec<impl Codec<T>>,
     response: Result<RangeResponse>,
 ) -> Result<TypedRangeResponse<T>> {
-    let RangeResponse { header, kvs, more, count } = response?;
-    let kvs = kvs.into_iter().map(|kv| decode_item(codec, kv)).collect();
-    Ok(TypedRangeResponse { header, kvs, more, count })
+    let RangeResponse { header, kvs, more, count, next } = response?;
+    Ok(TypedRangeResponse { header, kvs: decode_items(codec, kvs), more, count, next })
+}
+
+fn decode_items<T>(
+    codec: &StoreCodec<impl Codec<T>>,
+    kvs: Vec<KeyValue>,
+) -> Vec<Result<Typed<T>, DecodeError>> {
+    kvs.into_iter().map(|kv| decode_item(codec, kv)).collect()
 }
 
 impl<T, C> Clone for TypedStore<T, C> {
     fn clone(&self) -> Self {
-        Self { store: self.store.clone(), codec: Arc::clone(&self.codec), values: PhantomData }
+        self.with_store(self.store.clone())
     }
 }
 

@@ -7,6 +7,7 @@
 //!   queue                                 jobs that each go to one worker
 //!   schedule                              records that enqueue a job for each due time
 //!   group, shards                         registered processes, and the work that they share
+//!   controller                            a function for each record of a cache that changes
 //!   role                                  the loop that acquires again after every loss
 //! ```
 //!
@@ -19,6 +20,8 @@
 
 mod acquire;
 mod barrier;
+#[cfg(feature = "serde")]
+mod controller;
 mod election;
 mod group;
 mod guard;
@@ -39,6 +42,8 @@ mod wait_queue;
 
 pub use acquire::Acquire;
 pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};
+#[cfg(feature = "serde")]
+pub use controller::{Controller, Object};
 pub use election::{Election, Leader, Leadership, Observed, Observer};
 pub(crate) use group::registered_name;
 pub use group::{Group, GroupMember, GroupMembers, GroupMembersIter, GroupValue, GroupWatcher};

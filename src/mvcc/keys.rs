@@ -1,7 +1,7 @@
 //! Key ranges: one key, an interval of keys, or all keys from a given key on.
 
 use std::fmt;
-use std::ops::{Range, RangeFrom, RangeFull, RangeTo};
+use std::ops::{Bound, Range, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 
 use bytes::Bytes;
 
@@ -13,7 +13,8 @@ pub(super) const MIN_KEY: &[u8] = &[0];
 /// A range of keys: one key, a half-open interval, or all keys from a given key on.
 ///
 /// Keys are byte strings in lexicographic order. A string or a byte vector converts into the range
-/// of that single key. To select all keys that start with it, use [`prefix`](Self::prefix).
+/// of that single key. To select all keys that start with it, use [`prefix`](Self::prefix). Rust's
+/// ranges convert too, and so does a pair of [`Bound`]s.
 ///
 /// An interval whose end is not after its start is empty. As in etcd, a read or a deletion of it
 /// succeeds and finds no key, but a watcher fails with [`is_invalid`](crate::Error::is_invalid),
@@ -25,12 +26,15 @@ pub(super) const MIN_KEY: &[u8] = &[0];
 ///
 /// ```
 /// use quorate::KeyRange;
+/// use std::ops::Bound;
 ///
 /// assert!(KeyRange::key("a").contains(b"a"));
 /// assert!(!KeyRange::key("a").contains(b"ab"));
 /// assert!(KeyRange::prefix("a").contains(b"ab"));
 /// assert!(KeyRange::from("a".."c").contains(b"b"));
 /// assert!(!KeyRange::from("a".."c").contains(b"c"));
+/// assert!(KeyRange::from("a"..="c").contains(b"c"));
+/// assert!(!KeyRange::from((Bound::Excluded("a"), Bound::Unbounded)).contains(b"a"));
 /// assert!(KeyRange::from("a"..).contains(b"zzz"));
 /// assert!(KeyRange::from(..).contains(&[0]));
 /// assert_eq!(KeyRange::from("a"), KeyRange::key("a"));
@@ -95,6 +99,16 @@ impl KeyRange {
         // end. If `start` is `MIN_KEY`, `start..start` would also have no end, so use a larger key.
         let start = if start == MIN_KEY { Bytes::from_static(&[0, 0]) } else { start };
         Self { end: start.clone(), start }
+    }
+
+    /// Returns the keys of this interval from `key` on. The interval must contain `key`.
+    pub(crate) fn starting_at(&self, key: Bytes) -> Self {
+        Self { start: key, end: self.end.clone() }
+    }
+
+    /// Returns the keys of this range before `key`, which must not be after its end.
+    pub(crate) fn before(&self, key: Bytes) -> Self {
+        Self::between(self.start.clone(), key)
     }
 
     /// See [`from_etcd`](Self::from_etcd).
@@ -167,6 +181,11 @@ impl KeyRange {
             end => key >= self.start.as_ref() && key < end,
         }
     }
+}
+
+/// Returns the smallest key after `key`.
+pub(crate) fn key_after(key: &[u8]) -> Bytes {
+    [key, MIN_KEY].concat().into()
 }
 
 /// A key, a value or a name: text or bytes, borrowed or owned.
@@ -259,6 +278,35 @@ impl<K: IntoBytes> From<RangeFrom<K>> for KeyRange {
 impl<K: IntoBytes> From<RangeTo<K>> for KeyRange {
     fn from(range: RangeTo<K>) -> Self {
         Self::between(Bytes::from_static(MIN_KEY), range.end.into_bytes())
+    }
+}
+
+impl<K: IntoBytes> From<RangeInclusive<K>> for KeyRange {
+    fn from(range: RangeInclusive<K>) -> Self {
+        let (first, last) = range.into_inner();
+        Self::from((Bound::Included(first), Bound::Included(last)))
+    }
+}
+
+impl<K: IntoBytes> From<RangeToInclusive<K>> for KeyRange {
+    fn from(range: RangeToInclusive<K>) -> Self {
+        Self::from((Bound::Unbounded, Bound::Included(range.end)))
+    }
+}
+
+impl<K: IntoBytes> From<(Bound<K>, Bound<K>)> for KeyRange {
+    fn from((start, end): (Bound<K>, Bound<K>)) -> Self {
+        let start = match start.map(K::into_bytes) {
+            Bound::Unbounded => Bytes::from_static(MIN_KEY),
+            Bound::Excluded(key) if !key.is_empty() => key_after(&key),
+            // An empty key stays empty, so that the request fails instead of selecting all keys.
+            Bound::Included(key) | Bound::Excluded(key) => key,
+        };
+        match end.map(K::into_bytes) {
+            Bound::Unbounded => Self::from(start..),
+            Bound::Included(key) => Self::between(start, key_after(&key)),
+            Bound::Excluded(key) => Self::between(start, key),
+        }
     }
 }
 

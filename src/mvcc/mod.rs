@@ -163,6 +163,7 @@ pub use self::compact::GcLimits;
 pub use self::index::prefetch::PREFETCH_KEYS;
 pub use self::key_value::KeyValue;
 pub(crate) use self::key_value::decode_text;
+pub(crate) use self::keys::key_after;
 pub use self::keys::{IntoBytes, KeyRange};
 pub use self::long_read::{DeferredRange, LongRead, NeedsValues, ReadInSteps, STEP_KEYS};
 pub use self::pinned::{HistoryPart, PinnedHistory};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::keys::{KeyRange, MIN_KEY};
+use super::keys::{KeyRange, MIN_KEY, key_after};
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 
 /// A set of keys: the union of some ranges. The default is empty.
@@ -150,7 +150,7 @@ impl KeyInterval {
     fn new(range: &KeyRange) -> Self {
         let (start, end) = range.to_wire();
         let end = match range.single() {
-            Some(key) => Some([key, &[0]].concat().into()),
+            Some(key) => Some(key_after(key)),
             None => range.end().is_some().then_some(end),
         };
         Self { start: start.max(Bytes::from_static(MIN_KEY)), end }

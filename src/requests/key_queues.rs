@@ -31,7 +31,7 @@ use super::{Response, ResponseSender};
 use crate::base::format::Format;
 use crate::base::ids::Revision;
 use crate::base::time::{Instant, timeouts};
-use crate::state_machine::txn::{CompareOperator, CompareTarget, OpCommand, TxnCommand};
+use crate::state_machine::txn::{CompareTarget, OpCommand, TxnCommand};
 use crate::state_machine::{
     Attempt, AttemptOutcome, Command, EncodedCommand, QueuedKeys, Restriction, TransactAttempt,
     Turn, decode_proposal,
@@ -107,9 +107,7 @@ impl KeyQueues {
         if let Some(blocked) = self.blocked_key(&call, Ticket::MAX) {
             let mut compares = txn.compares.iter_mut();
             let compare = compares.find(|compare| compare.range.single() == Some(&blocked[..]));
-            let compare = compare.expect("the keys of a call come from its conditions");
-            compare.operator = CompareOperator::Less;
-            compare.target = CompareTarget::ModRevision(Revision::default());
+            compare.expect("the keys of a call come from its conditions").falsify();
         } else if has_turns {
             return;
         }

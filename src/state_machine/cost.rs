@@ -144,7 +144,8 @@ impl Workload {
                 CompareTarget::Version(_)
                 | CompareTarget::CreateRevision(_)
                 | CompareTarget::ModRevision(_)
-                | CompareTarget::Lease(_) => self.add_scan(range, KEY_COST),
+                | CompareTarget::Lease(_)
+                | CompareTarget::Listing(_) => self.add_scan(range, KEY_COST),
             }
         }
         let success = Self::of_branch(&txn.success);

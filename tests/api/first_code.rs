@@ -209,7 +209,7 @@ async fn a_codec_holds_a_key(via: Via) -> anyhow::Result<()> {
 
     let shared = secrets.clone();
     let add = secrets.store().transact(async move |tx| {
-        let mut values = tx.typed_with(shared.codec());
+        let values = tx.typed_with(shared.codec());
         let value = values.get("k").await?.unwrap();
         values.put("k", value + 1)
     });

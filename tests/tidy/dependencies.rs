@@ -108,6 +108,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/state_machine/queue/hand_over.rs",
             "src/state_machine/queue/workers.rs",
             "src/state_machine/lease.rs",
+            "src/api/cursor.rs",
             "src/api/session_hold.rs",
             "src/api/transact/turn.rs",
             "src/api/typed/merge/text.rs",

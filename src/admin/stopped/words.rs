@@ -186,6 +186,9 @@ fn condition(condition: &CompareCondition) -> String {
         CompareTarget::Attribute(value) => {
             ("attribute", value.as_deref().map_or("none".into(), size))
         }
+        CompareTarget::Listing(listed) => {
+            ("listing", format!("{} keys at revision {}", listed.keys, listed.revision))
+        }
     };
     let operator = match condition.operator {
         CompareOperator::Equal => "=",

@@ -1,11 +1,12 @@
 //! The callbacks of a cache, and the queue of changes that they have not received yet.
 
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Weak};
 use std::{fmt, mem};
 
+use super::differences::Differences;
 use super::{Cache, CacheShared};
 use crate::base::ids::Revision;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
@@ -66,18 +67,6 @@ impl CacheChange {
         match self {
             Self::Put { kv, .. } => kv.key(),
             Self::Delete { prev, .. } => prev.key(),
-        }
-    }
-
-    /// Combines this change with the next one of its key. Returns `None` if they cancel out.
-    fn merge(self, next: Self) -> Option<Self> {
-        let prev = match self {
-            Self::Put { prev, .. } => prev,
-            Self::Delete { prev, .. } => Some(prev),
-        };
-        match next {
-            Self::Put { kv, .. } => Some(Self::Put { kv, prev }),
-            Self::Delete { revision, .. } => prev.map(|prev| Self::Delete { prev, revision }),
         }
     }
 }
@@ -172,9 +161,8 @@ pub(super) struct CallbackQueue {
     is_running: bool,
     /// The size of the changes in `notifications`.
     bytes: usize,
-    /// The changes after those in `notifications`, merged by key. They take at most the memory of
-    /// two states of the range.
-    differences: BTreeMap<Vec<u8>, CacheChange>,
+    /// The changes after those in `notifications`, merged by key.
+    differences: Differences,
     /// Whether the cache has warned about `differences` since the callbacks last caught up.
     has_warned: bool,
 }
@@ -200,14 +188,8 @@ impl CallbackQueue {
     pub(super) fn push_change(&mut self, change: CacheChange) {
         if self.bytes < MAX_QUEUED_BYTES && self.differences.is_empty() {
             self.push(CacheNotification::Change(change));
-            return;
-        }
-        let merged = match self.differences.remove(change.key()) {
-            Some(earlier) => earlier.merge(change),
-            None => Some(change),
-        };
-        if let Some(merged) = merged {
-            self.differences.insert(merged.key().to_vec(), merged);
+        } else {
+            self.differences.push(change);
         }
     }
 
@@ -226,7 +208,7 @@ impl CallbackQueue {
     }
 
     fn queue_differences(&mut self) {
-        for change in mem::take(&mut self.differences).into_values() {
+        for change in self.differences.take_all() {
             self.push(CacheNotification::Change(change));
         }
     }

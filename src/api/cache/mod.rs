@@ -25,6 +25,9 @@
 //! - No lock is held while a waker or a callback runs.
 
 mod callbacks;
+mod differences;
+#[cfg(feature = "serde")]
+mod feed;
 mod follow;
 mod open;
 mod state;
@@ -37,7 +40,11 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use self::callbacks::CacheCallback;
+#[cfg(feature = "serde")]
+pub(crate) use self::feed::ChangeFeed;
 pub(super) use self::open::CacheCall;
+#[cfg(feature = "serde")]
+pub(super) use self::state::CacheEntry;
 use self::state::{CacheState, key_bounds};
 use super::call::{BackgroundTask, Call, impl_call};
 use super::read_query::impl_freshness_options;
@@ -86,9 +93,10 @@ impl CacheBuilder {
 ///
 /// Created by [`Store::cache`](crate::Store::cache). A call sees every change that was readable on
 /// this member when the call was made, and returns keys in order. It sends no request and does not
-/// wait, so it returns the same as a [`serializable`](crate::kv::RangeRead::serializable) read. To
-/// see at least a known revision, [wait for it](Self::wait_for) first. A cache can also call a
-/// [function](Self::on_change) for every change, and [wait](Self::changed) for the next one.
+/// wait, so it returns the same as a [`serializable`](crate::kv::RangeRead::serializable) read. For
+/// a linearizable read, [catch up](Self::catch_up) first. To see at least a known revision,
+/// [wait for it](Self::wait_for). A cache can also call a [function](Self::on_change) for every
+/// change, and [wait](Self::changed) for the next one.
 ///
 /// A [client](crate::client) fetches the changes in the background, and a call sees those that have
 /// arrived. They may lack the client's own last write: use [`wait_for`](Self::wait_for) for that.
@@ -173,6 +181,12 @@ impl Cache {
     /// [`Cache`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         let key = key.as_ref();
+        self.check_key(key)?;
+        self.read_current(|state| state.get(key))
+    }
+
+    /// Fails unless the cache would contain `key` if it existed.
+    pub(crate) fn check_key(&self, key: &[u8]) -> Result<()> {
         if !self.shared.range.contains(key) {
             let key = key.escape_ascii();
             let range = &self.shared.range;
@@ -186,7 +200,7 @@ impl Cache {
                 "the key \"{key}\" is reserved: create the cache with include_reserved"
             )));
         }
-        self.read_current(|state| state.get(key))
+        Ok(())
     }
 
     /// Returns the keys of `range` that are in the cache, with their values, in ascending order.
@@ -263,6 +277,32 @@ impl Cache {
         wait::reached(self, revision)
     }
 
+    /// Waits until the cache has every write that was acknowledged before this call.
+    ///
+    /// The next read of the cache or of one of its indexes is then linearizable. The call needs a
+    /// Raft leader, like any linearizable read, and runs no callbacks. It returns the revision of
+    /// the cache.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get) and of [`Cache`]. The timeout applies to the read and
+    /// to the wait for the changes separately.
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(3).await?;
+    /// let cache = cluster.store(0)?.cache(..).await?;
+    /// cluster.store(1)?.put("color", "green").await?;
+    ///
+    /// cache.catch_up().await?;
+    /// assert_eq!(cache.get("color")?.unwrap().value(), b"green");
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
+    /// ```
+    #[doc(alias("linearizable", "sync", "WaitForCacheSync"))]
+    pub fn catch_up(&self) -> Call<Revision> {
+        wait::caught_up(self)
+    }
+
     /// Waits until a key in the range has changed after the revision `since`.
     ///
     /// It also completes if the key has changed before the call. It returns the revision of the
@@ -336,16 +376,22 @@ impl Cache {
         Ok(subscription)
     }
 
+    /// Returns the range of the cache, without the prefix of its scope.
+    #[cfg(feature = "serde")]
+    pub(crate) fn key_range(&self) -> &KeyRange {
+        &self.shared.range
+    }
+
     /// Updates the cache if a newer revision has been published, and then calls `read`.
-    fn read_current<T>(&self, read: impl FnOnce(&CacheState) -> Result<T>) -> Result<T> {
+    fn read_current<T>(&self, read: impl FnOnce(&mut CacheState) -> Result<T>) -> Result<T> {
         let shared = &*self.shared;
         shared.store.check_open()?;
         let watches = shared.store.backend().watches();
         let published = watches.catch_up();
         if !watches.is_interrupted() {
-            let state = shared.state.lock();
+            let mut state = shared.state.lock();
             if state.revision() >= published && state.is_complete() && !state.is_unfollowed {
-                return read(&state);
+                return read(&mut state);
             }
         }
         self.update(|state| {

@@ -34,11 +34,14 @@ pub(super) struct CacheState {
     /// Whether a client has stopped applying changes in the background since the last call.
     pub(super) is_unfollowed: bool,
     pub(super) callback_queue: CallbackQueue,
+    #[cfg(feature = "serde")]
+    pub(super) feeds: slab::Slab<super::feed::FeedState>,
 }
 
 /// A key-value pair that compares by its key alone. A set of these works like a map, without a
 /// second copy of each key.
-struct CacheEntry(KeyValue);
+#[derive(Clone)]
+pub(in crate::api) struct CacheEntry(pub(in crate::api) KeyValue);
 
 pub(super) type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
@@ -75,6 +78,8 @@ impl CacheState {
             goal: revision,
             is_unfollowed: false,
             callback_queue: CallbackQueue::default(),
+            #[cfg(feature = "serde")]
+            feeds: slab::Slab::new(),
         }
     }
 
@@ -133,9 +138,19 @@ impl CacheState {
         Ok(self.kvs.range::<[u8], _>(bounds).map(|entry| entry.0.clone()).collect())
     }
 
+    /// Returns the last readable version of each key, in ascending order.
+    pub(super) fn kvs(&self) -> impl Iterator<Item = &KeyValue> {
+        self.kvs.iter().map(|entry| &entry.0)
+    }
+
+    #[cfg(feature = "serde")]
+    pub(super) fn unreadable_keys(&self) -> Vec<(Vec<u8>, Error)> {
+        self.unreadable.clone().into_iter().collect()
+    }
+
     /// Adds a callback, which first receives the current keys and then the later changes.
     pub(super) fn add_callback(&mut self, callback: CacheCallback) {
-        let kvs = self.kvs.iter().map(|entry| entry.0.clone()).collect();
+        let kvs = self.kvs().cloned().collect();
         self.callback_queue.push_callback(callback, kvs);
     }
 
@@ -193,6 +208,10 @@ impl CacheState {
 
     fn record_change(&mut self, change: CacheChange, revision: Revision) {
         self.last_change = revision;
+        #[cfg(feature = "serde")]
+        for (_, feed) in &mut self.feeds {
+            feed.push(change.clone());
+        }
         if self.callback_queue.has_callbacks() {
             self.callback_queue.push_change(change);
         }

@@ -9,6 +9,7 @@
 
 use super::{Compare, Txn, TxnCall, TxnOp};
 use crate::api::call::{Method, MethodCall};
+use crate::api::cursor::PagedQuery;
 use crate::api::read::GetQuery;
 use crate::api::write_back::Merge;
 use crate::api::{Scope, Store};
@@ -55,7 +56,7 @@ pub struct Op {
 pub(in crate::api) enum OpKind {
     Put(PutOp),
     Get(GetQuery),
-    Range(Query),
+    Range(PagedQuery),
     Delete(DeleteCommand),
     /// At most [`MAX_DEPTH`] levels: see [`OpKind::nested`].
     Txn(TxnOp),
@@ -119,7 +120,7 @@ impl Op {
 
     /// Reads the keys of `range`, like [`Store::range`].
     pub fn range(range: impl Into<KeyRange>) -> Self {
-        Self::new(OpKind::Range(Query::of_data(range.into())))
+        Self::new(OpKind::Range(PagedQuery::new(range.into())))
     }
 
     /// Deletes a key or the keys of a range, like [`Store::delete`].
@@ -168,7 +169,8 @@ impl Op {
     /// Reads the state at `revision`, like [`Get::at`](crate::kv::Get::at). Applies only to a get
     /// or a range.
     pub fn at(mut self, revision: Revision) -> Self {
-        let (OpKind::Get(GetQuery { at, .. }) | OpKind::Range(Query { at, .. })) = &mut self.kind
+        let (OpKind::Get(GetQuery { at, .. })
+        | OpKind::Range(PagedQuery { query: Query { at, .. }, .. })) = &mut self.kind
         else {
             return self.refuse_option("at", "a get or a range");
         };
@@ -197,10 +199,7 @@ impl Op {
                 let range = KeyRange::key(scope.full_key(key.clone())?);
                 OpCommand::Range(Query { at: *at, ..Query::new(range) })
             }
-            OpKind::Range(query) => {
-                let range = scope.full_range(query.range.clone())?;
-                OpCommand::Range(Query { range, ..query.clone() })
-            }
+            OpKind::Range(asked) => OpCommand::Range(asked.to_query(store)?),
             OpKind::Delete(delete) => {
                 let range = scope.full_range(delete.range.clone())?;
                 OpCommand::Delete(DeleteCommand { range, ..delete.clone() })
@@ -227,9 +226,7 @@ pub(crate) fn check_handle(store: &Store, txn_store: &Store, op: &OpCommand) -> 
             "an operation belongs to a different node than its transaction",
         ));
     }
-    if let Some(fence) = store.scope().fence()
-        && !txn_store.scope().fences().any(|txn_fence| txn_fence == fence)
-    {
+    if !txn_store.scope().has_fences_of(store.scope()) {
         return Err(Error::invalid(
             "an operation has a fence that its transaction lacks: create both through \
              the store of the same guard",
@@ -276,17 +273,17 @@ impl_op_options! {
 }
 
 impl_op_options! {
-    RangeRead, "a range", Range(query):
-    limit(keys: usize) => query.limit = keys;
-    sort_by(by: SortBy) => query.sort = by;
-    order(order: Order) => query.order = order;
-    min_mod_revision(revision: Revision) => query.mod_revision.min = revision;
-    max_mod_revision(revision: Revision) => query.mod_revision.max = revision;
-    min_create_revision(revision: Revision) => query.create_revision.min = revision;
-    max_create_revision(revision: Revision) => query.create_revision.max = revision;
-    keys_only() => query.keys_only = true;
-    include_reserved() => query.skips_reserved = false;
-    count_only() => query.count_only = true;
+    RangeRead, "a range", Range(asked):
+    limit(keys: usize) => asked.query.limit = keys;
+    sort_by(by: SortBy) => asked.query.sort = by;
+    order(order: Order) => asked.query.order = order;
+    min_mod_revision(revision: Revision) => asked.query.mod_revision.min = revision;
+    max_mod_revision(revision: Revision) => asked.query.mod_revision.max = revision;
+    min_create_revision(revision: Revision) => asked.query.create_revision.min = revision;
+    max_create_revision(revision: Revision) => asked.query.create_revision.max = revision;
+    keys_only() => asked.query.keys_only = true;
+    include_reserved() => asked.query.skips_reserved = false;
+    count_only() => asked.query.count_only = true;
 }
 
 impl From<Txn> for Op {

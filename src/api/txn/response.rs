@@ -3,7 +3,7 @@
 use super::TxnOp;
 use super::ops::{Op, OpKind};
 use crate::api::Store;
-use crate::api::read::range_response;
+use crate::api::read::{get_response, range_response};
 use crate::api::response::{
     DeleteResponse, EnqueueResponse, GetResponse, Header, PutResponse, RangeResponse,
 };
@@ -132,11 +132,10 @@ impl OpResponse {
                 Self::Put(PutResponse { written: nested.succeeded, ..put })
             }
             (OpKind::Get(_), OpCommandResponse::Range { revision, page }) => {
-                let RangeResponse { header, mut kvs, .. } = range_response(store, revision, page);
-                Self::Get(GetResponse { header, kv: kvs.pop() })
+                Self::Get(get_response(store, revision, page))
             }
-            (OpKind::Range(_), OpCommandResponse::Range { revision, page }) => {
-                Self::Range(range_response(store, revision, page))
+            (OpKind::Range(asked), OpCommandResponse::Range { revision, page }) => {
+                Self::Range(range_response(store, asked, revision, page))
             }
             (OpKind::Delete(_), OpCommandResponse::Deleted { revision, count, prev }) => {
                 Self::Delete(DeleteResponse::new(store, revision, count, prev))

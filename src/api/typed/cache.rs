@@ -1,11 +1,9 @@
 //! Caches that decode their values.
 
 use std::fmt;
-use std::marker::PhantomData;
 use std::ops::Deref;
-use std::sync::Arc;
 
-use super::{Codec, DecodeError, Json, StoreCodec, Typed, decode, decode_item};
+use super::{Codec, DecodeError, Json, Typed, TypedStore, decode, decode_items};
 use crate::api::{Cache, CacheChange, CacheSubscription};
 use crate::error::Result;
 use crate::mvcc::KeyRange;
@@ -14,7 +12,8 @@ use crate::mvcc::KeyRange;
 ///
 /// Created by [`TypedStore::cache`](crate::typed::TypedStore::cache). It has the methods of a
 /// `Cache`. Each read decodes the values that it returns, so an invalid value affects only the
-/// reads of its key.
+/// reads of its key. An [index](Self::index) finds records by their values, and a
+/// [controller](Self::reconcile) calls a function for each record that changes.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -29,13 +28,17 @@ use crate::mvcc::KeyRange;
 /// ```
 pub struct TypedCache<T, C = Json> {
     cache: Cache,
-    codec: Arc<StoreCodec<C>>,
-    values: PhantomData<fn() -> T>,
+    pub(super) records: TypedStore<T, C>,
 }
 
 impl<T, C: Codec<T>> TypedCache<T, C> {
-    pub(super) fn new(cache: Cache, codec: Arc<StoreCodec<C>>) -> Self {
-        Self { cache, codec, values: PhantomData }
+    pub(super) fn new(cache: Cache, records: TypedStore<T, C>) -> Self {
+        Self { cache, records }
+    }
+
+    /// Returns the handle that has created the cache, for writes and for pages.
+    pub fn store(&self) -> &TypedStore<T, C> {
+        &self.records
     }
 
     /// Returns a key and its decoded value, or `None` if the key does not exist.
@@ -44,7 +47,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Cache::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Typed<T>>> {
-        self.cache.get(key)?.map(|kv| decode(&*self.codec, kv)).transpose()
+        self.cache.get(key)?.map(|kv| self.records.decode(kv)).transpose()
     }
 
     /// Returns the keys of `range` with their decoded values, in ascending order.
@@ -53,7 +56,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// The errors of [`Cache::range`]. A value that cannot be decoded is an error only in its item.
     pub fn range(&self, range: impl Into<KeyRange>) -> Result<Vec<Result<Typed<T>, DecodeError>>> {
-        Ok(self.cache.range(range)?.into_iter().map(|kv| decode_item(&*self.codec, kv)).collect())
+        Ok(decode_items(&self.records.codec, self.cache.range(range)?))
     }
 
     /// Adds a function that is called for every change, like [`Cache::on_change`].
@@ -70,7 +73,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     where
         T: 'static,
     {
-        let codec = Arc::clone(&self.codec);
+        let codec = self.records.shared_codec();
         self.cache.on_change(move |_, change| match change {
             CacheChange::Put { kv, .. } => {
                 callback(kv.key(), decode(&*codec, kv.clone()).map(Some));
@@ -90,7 +93,7 @@ impl<T, C> Deref for TypedCache<T, C> {
 
 impl<T, C> Clone for TypedCache<T, C> {
     fn clone(&self) -> Self {
-        Self { cache: self.cache.clone(), codec: Arc::clone(&self.codec), values: PhantomData }
+        Self { cache: self.cache.clone(), records: self.records.clone() }
     }
 }
 

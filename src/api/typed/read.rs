@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::api::{CacheBuilder, Get, ListAndWatch, LockRead, Op, RangeRead, TakeResponse};
+use crate::api::{
+    CacheBuilder, ChunkedRead, Cursor, Get, ListAndWatch, LockRead, Op, RangeRead, TakeResponse,
+};
 use crate::base::ids::Revision;
 use crate::error::Result;
 use crate::mvcc::{Order, SortBy};
@@ -15,7 +17,8 @@ use crate::mvcc::{Order, SortBy};
 /// A read that decodes the values in its response. It has the options of the untyped read.
 ///
 /// Created by [`TypedStore::get`](crate::typed::TypedStore::get),
-/// [`range`](crate::typed::TypedStore::range), [`cache`](crate::typed::TypedStore::cache) and
+/// [`range`](crate::typed::TypedStore::range), [`chunks`](crate::typed::TypedStore::chunks),
+/// [`cache`](crate::typed::TypedStore::cache) and
 /// [`TypedWatch::list`](crate::typed::TypedWatch::list).
 ///
 /// A get or a range can also be an [`Op`] of a transaction. Its response is then the response of
@@ -91,7 +94,7 @@ macro_rules! impl_typed_read {
     )+};
 }
 
-impl_typed_read!(Get, RangeRead, CacheBuilder, ListAndWatch);
+impl_typed_read!(Get, RangeRead, ChunkedRead, CacheBuilder, ListAndWatch);
 
 impl<V> TypedRead<Get, V> {
     forward_options!(Get: at(revision: Revision));
@@ -101,6 +104,7 @@ impl<V> TypedRead<RangeRead, V> {
     forward_options!(RangeRead:
         at(revision: Revision),
         limit(keys: usize),
+        after(cursor: impl Into<Option<Cursor>>),
         sort_by(by: SortBy),
         order(order: Order),
         min_mod_revision(revision: Revision),
@@ -109,6 +113,15 @@ impl<V> TypedRead<RangeRead, V> {
         max_create_revision(revision: Revision),
         include_reserved(),
         count_only(),
+    );
+}
+
+impl<V> TypedRead<ChunkedRead, V> {
+    forward_options!(ChunkedRead:
+        at(revision: Revision),
+        include_reserved(),
+        chunk_keys(keys: usize),
+        chunk_bytes(bytes: usize),
     );
 }
 

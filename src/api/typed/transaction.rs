@@ -6,22 +6,24 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 
-use super::{Codec, Json, encode, merge_for, undecodable};
-use crate::api::Transaction;
+use super::{Codec, Json, TypedStore, encode, merge_for, undecodable};
+use crate::api::transact::TransactionView;
+use crate::api::{Transact, TransactResponse, Transaction, TransactionRange};
 use crate::base::ids::LeaseId;
 use crate::error::Result;
 use crate::mvcc::{IntoBytes, KeyRange};
 
 /// Reads and writes values of the type `T` in a [`Transaction`].
 ///
-/// Created by [`Transaction::typed`] and [`Transaction::typed_with`]. Once a typed read has found
-/// [unknown fields](super::TypedStore#unknown-fields) in a key, a put of that key keeps them.
+/// Created by [`TypedStore::within`], [`Transaction::typed`] and [`Transaction::typed_with`]. A
+/// function can hold several views, and each sees the writes of the others. Once a typed read has
+/// found [unknown fields](TypedStore#unknown-fields) in a key, a put of that key keeps them.
 ///
 /// ```
 /// # futures_executor::block_on(async {
 /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let count = store.transact(async |tx| {
-///     let mut counters = tx.typed::<u64>();
+///     let counters = tx.typed::<u64>();
 ///     let visits = counters.get("visits").await?.unwrap_or(0);
 ///     counters.put("visits", visits + 1)
 /// });
@@ -30,14 +32,14 @@ use crate::mvcc::{IntoBytes, KeyRange};
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub struct TypedTransaction<'t, T, C = Json> {
-    tx: &'t mut Transaction,
+    view: TransactionView<'t>,
     codec: &'t C,
     values: PhantomData<fn() -> T>,
 }
 
 impl Transaction {
     /// Returns a view of this transaction whose values have the type `T` and are stored as JSON.
-    pub fn typed<T>(&mut self) -> TypedTransaction<'_, T>
+    pub fn typed<T>(&self) -> TypedTransaction<'_, T>
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
@@ -47,34 +49,108 @@ impl Transaction {
     /// Returns a view of this transaction whose values have the type `T`, encoded by `codec`.
     ///
     /// The view borrows the codec, because the function of a transaction can run several times.
-    pub fn typed_with<'t, T, C: Codec<T>>(
-        &'t mut self,
-        codec: &'t C,
-    ) -> TypedTransaction<'t, T, C> {
-        TypedTransaction { tx: self, codec, values: PhantomData }
+    pub fn typed_with<'t, T, C: Codec<T>>(&'t self, codec: &'t C) -> TypedTransaction<'t, T, C> {
+        TypedTransaction { view: self.view(), codec, values: PhantomData }
     }
 }
 
-impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
+impl<T, C: Codec<T>> TypedStore<T, C> {
+    /// Returns a view of `tx` that has the keys, the access and the codec of this handle.
+    ///
+    /// A call on the handle itself is never part of a transaction, even inside its function.
+    ///
+    /// The methods of the view fail with [`is_invalid`](crate::Error::is_invalid) if this handle
+    /// belongs to another node or client than `tx`, or has a fence that `tx` lacks. The handle that
+    /// has started `tx` must have access to the keys too.
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let orders = store.scoped("orders/").typed::<String>();
+    /// let stock = store.scoped("stock/").typed::<u32>();
+    /// stock.put("shoes", 3).await?;
+    ///
+    /// let order = store.transact(async |tx| {
+    ///     let stock = stock.within(tx);
+    ///     let Some(left @ 1..) = stock.get("shoes").await? else { anyhow::bail!("sold out") };
+    ///     orders.within(tx).put("7", "shoes".to_owned())?;
+    ///     Ok(stock.put("shoes", left - 1)?)
+    /// });
+    /// order.await?;
+    /// assert_eq!(stock.get("shoes").await?.unwrap().value, 2);
+    /// # anyhow::Ok(()) }).unwrap();
+    /// ```
+    pub fn within<'t>(&'t self, tx: &'t Transaction) -> TypedTransaction<'t, T, C> {
+        let view = TransactionView::new(tx, &self.store);
+        TypedTransaction { view, codec: self.codec(), values: PhantomData }
+    }
+
+    /// Changes the value of a key atomically. The response has the new value.
+    ///
+    /// This is a [transaction](Transact) on one key, so `change` runs again after a conflict. The
+    /// key keeps its lease and its [unknown fields](Self#unknown-fields). If it does not exist,
+    /// `change` does not run, and the value in the response is `None`.
+    ///
+    /// If the value encodes to the same bytes before and after `change`, the call is only a
+    /// linearizable read, and no watcher wakes. It then fails with [`Lost`](crate::ErrorKind::Lost)
+    /// only if this process already knows that the fence of the handle is lost.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Transact`], of [`TypedTransaction::get`] and of [`TypedTransaction::put`].
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let stock = store.typed::<u32>();
+    /// stock.put("shoes", 3).await?;
+    ///
+    /// assert_eq!(stock.update("shoes", |left| *left += 10).await?.value, Some(13));
+    /// assert_eq!(stock.update("hats", |left| *left += 10).await?.value, None);
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
+    /// ```
+    #[doc(alias("modify", "patch"))]
+    pub fn update<K: IntoBytes, F: FnOnce(&mut T) + Clone>(
+        &self,
+        key: K,
+        change: F,
+    ) -> Transact<impl Future<Output = Result<TransactResponse<Option<T>>>> + use<T, C, K, F>> {
+        let key = key.into_bytes();
+        let records = self.clone();
+        let update = self
+            .store
+            .transact(async move |tx| tx.typed_with(records.codec()).update(key, change).await);
+        update.fencing_only_writes()
+    }
+}
+
+impl<'t, T, C: Codec<T>> TypedTransaction<'t, T, C> {
     /// Returns the decoded value of a key.
     ///
     /// # Errors
     ///
     /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Transaction::get`].
-    pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<T>> {
+    pub async fn get(&self, key: impl IntoBytes) -> Result<Option<T>> {
         let key = key.into_bytes();
-        self.tx.get(key.clone()).await?.map(|value| self.decode(key, value)).transpose()
+        let value = self.view.get(key.clone()).await?;
+        value.map(|value| decode(self.view, self.codec, key, value)).transpose()
     }
 
-    /// Returns the keys and decoded values of a range, in order.
+    /// Reads the keys and the decoded values of a range: see [`TransactionRange`].
     ///
-    /// # Errors
-    ///
-    /// The errors of [`Transaction::range`]. A value that cannot be decoded is an error only in its
-    /// item, of the kind [`Undecodable`](crate::ErrorKind::Undecodable).
-    pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Result<T>)>> {
-        let pairs = self.tx.range(range).await?.into_iter();
-        Ok(pairs.map(|(key, value)| (key.clone(), self.decode(key, value))).collect())
+    /// A value that cannot be decoded is an error only in its item, of the kind
+    /// [`Undecodable`](crate::ErrorKind::Undecodable).
+    pub fn range(&self, range: impl Into<KeyRange>) -> TransactionRange<'t, (Bytes, Result<T>)> {
+        let range = range.into();
+        let Self { view, codec, .. } = *self;
+        TransactionRange::new(move |limit| {
+            Box::pin(async move {
+                let pairs = view.range(range, limit).await?.into_iter();
+                let decode =
+                    |(key, value): (Bytes, _)| (key.clone(), decode(view, codec, key, value));
+                Ok(pairs.map(decode).collect())
+            })
+        })
     }
 
     /// Writes a key when the transaction commits.
@@ -84,7 +160,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key, if the codec fails, or if an
     /// unknown field cannot be kept. If the typed read was outside of the function, a later read or
     /// the commit returns the last of these errors.
-    pub fn put(&mut self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
+    pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
         self.put_leased(key, value, LeaseId::new(0))
     }
 
@@ -93,8 +169,8 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// # Errors
     ///
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key, or if the codec fails.
-    pub fn replace(&mut self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
-        self.tx.put(key, encode(self.codec, value.borrow())?)
+    pub fn replace(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
+        self.view.put(key.into_bytes(), encode(self.codec, value.borrow())?, LeaseId::new(0))
     }
 
     /// Like [`put`](Self::put), but attaches the key to a lease.
@@ -103,16 +179,16 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     ///
     /// The errors of [`put`](Self::put) and [`Transaction::put_leased`].
     pub fn put_leased(
-        &mut self,
+        &self,
         key: impl IntoBytes,
         value: impl Borrow<T>,
         lease: LeaseId,
     ) -> Result<()> {
         let key = key.into_bytes();
         let value = encode(self.codec, value.borrow())?;
-        match merge_for(self.codec, self.tx.store(), &key) {
-            Some(merge) => self.tx.put_merged(&key, value, lease, merge),
-            None => self.tx.put_leased(key, value, lease),
+        match merge_for(self.codec, self.view.store, &key) {
+            Some(merge) => self.view.put_merged(&key, value, lease, merge),
+            None => self.view.put(key, value, lease),
         }
     }
 
@@ -122,33 +198,61 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     ///
     /// The errors of [`put`](Self::put) and [`Transaction::put_keeping_lease`].
     pub async fn put_keeping_lease(
-        &mut self,
+        &self,
         key: impl IntoBytes,
         value: impl Borrow<T>,
     ) -> Result<()> {
-        let key = key.into_bytes();
-        let mut value = encode(self.codec, value.borrow())?;
-        if let Some(merge) = merge_for(self.codec, self.tx.store(), &key)
-            && let Some(old) = self.tx.get(key.clone()).await?
+        self.put_encoded_keeping_lease(key.into_bytes(), encode(self.codec, value.borrow())?).await
+    }
+
+    /// Deletes a key when the transaction commits.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) for an empty key.
+    pub fn delete(&self, key: impl IntoBytes) -> Result<()> {
+        self.view.delete(key.into_bytes())
+    }
+
+    async fn update(self, key: Bytes, change: impl FnOnce(&mut T)) -> Result<Option<T>> {
+        let Some(mut value) = self.get(&key).await? else { return Ok(None) };
+        // The stored bytes are no basis, because equal values can have different bytes.
+        let before = self.codec.encode(&value).ok();
+        change(&mut value);
+        let after = encode(self.codec, &value)?;
+        if before.is_none_or(|before| before != after) {
+            self.put_encoded_keeping_lease(key, after).await?;
+        }
+        Ok(Some(value))
+    }
+
+    async fn put_encoded_keeping_lease(&self, key: Bytes, mut value: Bytes) -> Result<()> {
+        if let Some(merge) = merge_for(self.codec, self.view.store, &key)
+            && let Some(old) = self.view.get(key.clone()).await?
         {
             value = merge(&key, &old, value)?;
         }
-        self.tx.put_keeping_lease(key, value).await
+        self.view.put_keeping_lease(key, value).await
     }
+}
 
-    fn decode(&mut self, key: Bytes, value: Bytes) -> Result<T> {
-        let decoded = self.codec.decode_stored(&value).map_err(|cause| {
-            undecodable(format_args!("the value of \"{}\"", key.escape_ascii()), cause)
-        })?;
-        if decoded.is_partial {
-            self.tx.note_partial_read(key, value);
-        }
-        Ok(decoded.value)
+fn decode<T>(
+    view: TransactionView<'_>,
+    codec: &impl Codec<T>,
+    key: Bytes,
+    value: Bytes,
+) -> Result<T> {
+    let decoded = codec.decode_stored(&value).map_err(|cause| {
+        undecodable(format_args!("the value of \"{}\"", key.escape_ascii()), cause)
+    })?;
+    if decoded.is_partial {
+        view.note_partial_read(key, value);
     }
+    Ok(decoded.value)
 }
 
 impl<T, C> fmt::Debug for TypedTransaction<'_, T, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("TypedTransaction").field(&self.tx).finish()
+        f.debug_tuple("TypedTransaction").field(&self.view).finish()
     }
 }

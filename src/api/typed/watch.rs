@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::{Codec, DecodeError, Json, StoreCodec, Typed, TypedRead, decode_item, decode_kv};
+use super::{Codec, DecodeError, Json, StoreCodec, Typed, TypedRead, decode_items, decode_kv};
 use crate::api::watch::{Pull, PullResult, WatchEndState, impl_stream};
 use crate::api::{
     Header, ListAndWatch, Listing, Next, Store, Watch, WatchBatch, WatchEnd, WatchIter, Watcher,
@@ -82,7 +82,7 @@ impl<T, C: Codec<T>> TypedWatch<T, C> {
     pub fn list(self) -> TypedRead<ListAndWatch, TypedListing<T>> {
         TypedRead::new(self.watch.list(), &self.codec, |codec, listing| {
             let Listing { header, kvs, watcher } = listing?;
-            let kvs = kvs.into_iter().map(|kv| decode_item(&**codec, kv)).collect();
+            let kvs = decode_items(codec, kvs);
             let watcher = TypedWatcher::new(watcher, codec);
             Ok(TypedListing { header, kvs, watcher })
         })

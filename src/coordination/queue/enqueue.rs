@@ -409,7 +409,7 @@ impl Transaction {
     /// # Errors
     ///
     /// [`is_invalid`](Error::is_invalid) if the request is invalid, or belongs to another node.
-    pub fn enqueue(&mut self, request: Enqueue) -> Result<()> {
+    pub fn enqueue(&self, request: Enqueue) -> Result<()> {
         self.add_enqueue(&request.into())
     }
 }

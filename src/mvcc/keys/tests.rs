@@ -109,3 +109,24 @@ proptest! {
         prop_assert_eq!(read.contains(&key), key >= start && key < end);
     }
 }
+
+#[test]
+fn all_bounds_select_the_keys_that_they_select_in_the_standard_library() {
+    use std::ops::RangeBounds;
+
+    let keys: [&[u8]; 6] = [b"\0", b"\0\0", b"a", b"a\0", b"b", b"\xff"];
+    let bounds = keys.iter().flat_map(|key| [Bound::Included(*key), Bound::Excluded(*key)]);
+    let bounds = Vec::from_iter(bounds.chain([Bound::Unbounded]));
+    for (start, end) in bounds.iter().flat_map(|start| bounds.iter().map(move |end| (*start, *end)))
+    {
+        let range = KeyRange::from((start, end));
+        for key in keys {
+            let is_selected = RangeBounds::<&[u8]>::contains(&(start, end), &key);
+            assert_eq!(range.contains(key), is_selected, "{key:?} in {start:?} to {end:?}");
+        }
+    }
+    assert_eq!(KeyRange::from("a"..="c"), KeyRange::from("a".."c\0"));
+    assert_eq!(KeyRange::from(..="c"), KeyRange::from(.."c\0"));
+    assert!(!KeyRange::from(..="").contains(b"\0"));
+    KeyRange::from((Bound::Excluded(""), Bound::Unbounded)).check().unwrap_err();
+}

@@ -4,6 +4,7 @@ use crate::base::sync::oneshot::Receiver;
 use crate::error::Result;
 use crate::mvcc::KeyRange;
 use crate::requests::{Response, Submission, read};
+use crate::state_machine::txn::CompareOperator;
 use crate::state_machine::txn::{CompareCondition, PutCommand};
 use crate::state_machine::{ClientStamp, Origin, set_origin};
 

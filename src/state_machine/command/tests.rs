@@ -9,6 +9,7 @@ use crate::base::codec::{ByteReader, decode_all};
 use crate::base::codec::{Encode, Malformed};
 use crate::base::format::{Format, FormatRange};
 use crate::error::ErrorKind;
+use crate::mvcc::ReservedKeys;
 use crate::mvcc::tests::fixtures::{assert_fixture, assert_fixture_of, encoded};
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::Restriction;
@@ -17,8 +18,8 @@ use crate::state_machine::queue::{
     WorkerRecord,
 };
 use crate::state_machine::reserved::ReservedKind;
-use crate::state_machine::txn::OpCommand;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget, MAX_ITEMS};
+use crate::state_machine::txn::{ListedRange, OpCommand};
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand, StopStage};
 use crate::state_machine::{Attempt, QueuedKeys};
 use crate::state_machine::{ChosenOrigin, KeyIdentity};
@@ -376,7 +377,7 @@ fn commands_match_their_fixture() {
     assert_fixture("commands", samples().iter().map(payload).chain(restrictions));
 }
 
-fn second_format_samples() -> [Command; 6] {
+fn second_format_samples() -> [Command; 7] {
     let job = NewJob { delay: 300, start_time: Some(1 << 40), ..NewJob::default() };
     let queue = ReservedKind::Queue.directory(b"q").unwrap();
     let returns_after = Some(Revision::new(9));
@@ -385,6 +386,10 @@ fn second_format_samples() -> [Command; 6] {
     let claim = ClaimCommand { queue: queue.clone(), lease, offer, ..ClaimCommand::default() };
     let reserve = JobCommand { queue: queue.clone(), change: JobChange::ReserveNext };
     let enqueue = JobCommand { queue, change: JobChange::Enqueue(job) };
+    let listings = [ReservedKeys::Included, ReservedKeys::Skipped].map(|reserved| {
+        let listed = ListedRange { revision: Revision::new(9), keys: 300, reserved };
+        compare(CompareOperator::Equal, CompareTarget::Listing(listed))
+    });
     let in_failure = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };
     let txn = in_failure(OpCommand::Txn(in_failure(OpCommand::Job(enqueue.clone()))));
     [
@@ -397,6 +402,7 @@ fn second_format_samples() -> [Command; 6] {
             name: "client".into(),
             origin: ChosenOrigin { client: u64::MAX, since: Index::new(9) },
         },
+        Command::Txn(TxnCommand { compares: listings.into(), ..TxnCommand::default() }),
     ]
 }
 

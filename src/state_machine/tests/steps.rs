@@ -1,8 +1,8 @@
 //! Tests of commands that several log entries carry out.
 
 use super::*;
-use crate::mvcc::{LongRead, Order, Query, SortBy};
-use crate::state_machine::txn::{OpCommandResponse, RangeReads};
+use crate::mvcc::{LongRead, Order, Query, ReservedKeys, SortBy};
+use crate::state_machine::txn::{ListedRange, OpCommandResponse, RangeReads};
 use crate::testing::effort::proptest_cases;
 
 /// Applies a proposal, and continues it until it is complete.
@@ -346,4 +346,46 @@ fn a_transaction_keeps_its_steps_when_the_format_rises() {
     };
     assert_eq!([0, 1, 20].map(|after| count_steps(Format::FIRST, after)), [26; 3]);
     assert_eq!(count_steps(Format::SECOND, 0), 14);
+}
+
+/// TXN-32, SEL-15
+#[test]
+fn a_listing_sees_each_change_in_steps_and_after_a_restore() {
+    let put = |key: &'static [u8]| Command::Put(PutCommand::new(key.into(), "".into()));
+    let delete = |key: &'static [u8]| {
+        Command::Delete(DeleteCommand { range: KeyRange::key(key), prev: false })
+    };
+    let cases = [
+        (vec![], true),
+        (vec![put(b"k\x64/\xffquorate/lock/l/3"), put(b"\xffquorate/lock/l/1")], true),
+        (vec![put(b"k\xc0")], false),
+        (vec![delete(b"k\xc0")], false),
+        (vec![delete(b"k\x01"), put(b"z")], false),
+    ];
+    for (changes, is_same) in cases {
+        for max_changes in [1, MAX_CHANGES] {
+            let mut machine = filled(max_changes);
+            machine.state.format = Format::SECOND;
+            write(&mut machine, put(b"k\x64/\xffquorate/lock/l/1"));
+            write(&mut machine, put(b"k\x64/\xffquorate/lock/l/2"));
+            let revision = machine.mvcc().revision();
+            for change in changes.clone() {
+                write(&mut machine, change);
+            }
+            collect_all(&mut machine, 0);
+
+            let listed =
+                ListedRange { revision, keys: KEYS.into(), reserved: ReservedKeys::Skipped };
+            let condition = [(CompareOperator::Equal, CompareTarget::Listing(listed))];
+            let entry = compare_all_entry(&machine, Format::SECOND, &condition);
+            let mut response = machine.apply(&entry).unwrap().response;
+            assert_eq!(machine.has_unfinished_command(), max_changes == 1);
+            while machine.has_unfinished_command() {
+                machine.replace(restored(&machine.snapshot()));
+                response = machine.apply(&continue_entry(&machine)).unwrap().response;
+            }
+            let CommandResponse::Txn(txn) = response else { panic!("{response:?}") };
+            assert_eq!(txn.succeeded, is_same, "{changes:?}");
+        }
+    }
 }

@@ -14,10 +14,11 @@ use std::ops::ControlFlow;
 
 use super::stub_values::StubValues;
 use super::{
-    CompareCondition, CompareOperator, CompareTarget, MAX_TXN_KEYS, OpCommand, TxnCommand,
+    CompareCondition, CompareOperator, CompareTarget, ListedRange, MAX_TXN_KEYS, OpCommand,
+    TxnCommand,
 };
 use crate::base::format::Format;
-use crate::mvcc::{MvccView, ReadError, Record};
+use crate::mvcc::{KeyRange, MvccView, ReadError, Record};
 use crate::state_machine::unfinished::LOOKUP_COST;
 use crate::state_machine::{AttributeTable, Rejection};
 
@@ -55,6 +56,8 @@ pub(super) struct Decision {
     /// The last live key examined, if a step ran out of budget in the middle of a condition's key
     /// range. The condition holds for all keys up to and including this key.
     last_key: Option<Box<[u8]>>,
+    /// The number of keys up to `last_key` that a [`CompareTarget::Listing`] has counted.
+    listed_keys: u64,
     /// The cost of all steps so far.
     cost: usize,
     /// Whether a condition examines all keys even if the first one decides it, as in format 1.
@@ -122,12 +125,60 @@ impl Decision {
     ) -> Result<Option<bool>, ReadError> {
         let mut succeeded = true;
         while succeeded && let Some(compare) = compares.get(self.holding) {
-            let Some(holds) = self.holds(compare, step)? else { return Ok(None) };
+            let holds = match compare.target {
+                CompareTarget::Listing(listed) => self
+                    .order_of_listing(&compare.range, listed, step)?
+                    .map(|ordering| compare.accepts(ordering)),
+                _ => self.holds(compare, step)?,
+            };
+            let Some(holds) = holds else { return Ok(None) };
             succeeded = holds;
             self.holding += 1;
         }
         self.holding = 0;
         Ok(Some(succeeded))
+    }
+
+    /// Compares a range with what a read has found. `None` if the budget ends before the result.
+    fn order_of_listing(
+        &mut self,
+        range: &KeyRange,
+        listed: ListedRange,
+        step: &mut DecisionStep<'_>,
+    ) -> Result<Option<Ordering>, ReadError> {
+        // A walk ends at a skipped key, and the next one begins after the keys of that scope.
+        while *step.budget > 0 {
+            let after = self.last_key.take();
+            let mut cost = if after.is_none() { LOOKUP_COST } else { 0 };
+            let mut has_newer_key = false;
+            step.view.for_each_live(range, after.as_deref(), |record| {
+                cost += 1;
+                if listed.reserved.skips(record.key()) {
+                    cost += LOOKUP_COST;
+                } else if record.main() > listed.revision {
+                    has_newer_key = true;
+                    return ControlFlow::Break(());
+                } else {
+                    self.listed_keys += 1;
+                    if cost < *step.budget {
+                        return ControlFlow::Continue(());
+                    }
+                }
+                let last_key = listed.reserved.resume_after(record.key());
+                if range.single().is_none() && range.contains(&last_key) {
+                    self.last_key = Some(last_key[..].into());
+                }
+                ControlFlow::Break(())
+            })?;
+            self.cost += cost;
+            *step.budget = step.budget.saturating_sub(cost);
+            if self.last_key.is_none() {
+                let keys = std::mem::take(&mut self.listed_keys);
+                let is_same = !has_newer_key && keys == listed.keys;
+                return Ok(Some(if is_same { Ordering::Equal } else { Ordering::Greater }));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns whether a condition holds, or `None` if the budget ends before that is known.
@@ -191,9 +242,10 @@ impl CompareCondition {
             CompareTarget::CreateRevision(revision) | CompareTarget::ModRevision(revision) => {
                 revision.get() == 0
             }
-            CompareTarget::Value(_) | CompareTarget::Lease(_) | CompareTarget::Attribute(_) => {
-                false
-            }
+            CompareTarget::Value(_)
+            | CompareTarget::Lease(_)
+            | CompareTarget::Attribute(_)
+            | CompareTarget::Listing(_) => false,
         };
         is_zero && self.accepts(Ordering::Greater)
     }
@@ -219,7 +271,9 @@ impl CompareCondition {
             }
             CompareTarget::Lease(lease) => record.map_or_default(Record::lease).cmp(lease),
             // A missing key has no value. No comparison with a value holds, not even `NotEqual`.
-            CompareTarget::Value(_) | CompareTarget::Attribute(_) => return None,
+            CompareTarget::Value(_) | CompareTarget::Attribute(_) | CompareTarget::Listing(_) => {
+                return None;
+            }
         })
     }
 

@@ -1,11 +1,11 @@
 //! The encoding of transactions, and of their conditions and operations.
 
 use super::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
-    TxnCommand,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ListedRange, OpCommand,
+    PutCommand, TxnCommand,
 };
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::mvcc::{KeyRange, Order, Query, RevisionBounds, SortBy};
+use crate::mvcc::{KeyRange, Order, Query, ReservedKeys, RevisionBounds, SortBy};
 
 impl_encode!(struct PutCommand { key, value, lease, prev, ignore_value, ignore_lease });
 impl_encode!(struct DeleteCommand { range, prev });
@@ -25,7 +25,10 @@ impl_encode!(enum CompareTarget {
     4: Value(value),
     5: Lease(lease),
     6: Attribute(value),
+    7: Listing(listed),
 });
+impl_encode!(struct ListedRange { revision, keys, reserved });
+impl_encode!(enum ReservedKeys { 1: Included, 2: Skipped });
 impl_encode!(struct Query {
     range, at, limit, sort, order, mod_revision, create_revision, keys_only, count_only,
     skips_reserved

@@ -49,7 +49,7 @@ use super::queue::{JobCommand, JobEffect, JobKey, JobResponse};
 use super::restriction::KeyIdentity;
 use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
-use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage};
+use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage, ReservedKeys};
 
 /// The maximum nesting depth of transactions. Each level takes a stack frame on every member.
 pub const MAX_DEPTH: usize = 16;
@@ -146,6 +146,40 @@ pub enum CompareTarget {
     Lease(LeaseId),
     /// The value of the first attribute in the range, or `None` if the range has no attribute.
     Attribute(Option<Bytes>),
+    /// The whole range, which is equal to the target if it has not changed, and else greater.
+    Listing(ListedRange),
+}
+
+/// What a read of a range has found. It needs format 2.
+///
+/// The range is unchanged if no key is newer than `revision`, and the number of keys is the same.
+/// So the condition needs no history, and a compaction cannot hide a deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListedRange {
+    pub revision: Revision,
+    pub keys: u64,
+    pub reserved: ReservedKeys,
+}
+
+impl CompareCondition {
+    /// Makes the condition false in every state.
+    pub fn falsify(&mut self) {
+        self.operator = CompareOperator::Less;
+        self.target = CompareTarget::ModRevision(Revision::default());
+    }
+
+    /// Returns the oldest format that has this condition.
+    fn format(&self) -> Format {
+        match self.target {
+            CompareTarget::Listing(_) => Format::SECOND,
+            CompareTarget::Version(_)
+            | CompareTarget::CreateRevision(_)
+            | CompareTarget::ModRevision(_)
+            | CompareTarget::Value(_)
+            | CompareTarget::Lease(_)
+            | CompareTarget::Attribute(_) => Format::FIRST,
+        }
+    }
 }
 
 /// The response to a transaction.
@@ -309,7 +343,7 @@ impl TxnCommand {
         })
     }
 
-    /// Returns the oldest format that has all operations with their options.
+    /// Returns the oldest format that has all conditions, and all operations with their options.
     pub(super) fn format(&self) -> Format {
         let formats = self.success.iter().chain(&self.failure).map(|op| match op {
             OpCommand::Put(put) => put.format(),
@@ -317,11 +351,16 @@ impl TxnCommand {
             OpCommand::Job(job) => job.format(),
             OpCommand::Range(_) | OpCommand::Delete(_) => Format::FIRST,
         });
-        formats.max().unwrap_or(Format::FIRST)
+        formats.chain(self.compares.iter().map(CompareCondition::format)).max().unwrap_or_default()
     }
 
     /// Removes the options that `format` lacks.
+    ///
+    /// A condition that it lacks becomes false, so `transact` makes another attempt in that format.
     pub(super) fn downgrade(&mut self, format: Format) {
+        for compare in self.compares.iter_mut().filter(|compare| compare.format() > format) {
+            compare.falsify();
+        }
         for op in self.success.iter_mut().chain(&mut self.failure) {
             match op {
                 OpCommand::Txn(nested) => nested.downgrade(format),

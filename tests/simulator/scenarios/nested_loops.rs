@@ -38,13 +38,14 @@ enum Inner {
     Shards,
     Group,
     Schedules,
+    Controller,
     Guard,
     Claim,
     /// A worker under a lock, so that the stop passes through two fences.
     WorkerUnderGuard,
 }
 
-const INNERS: [Inner; 10] = [
+const INNERS: [Inner; 11] = [
     Inner::Worker,
     Inner::Leader,
     Inner::Candidate,
@@ -55,6 +56,7 @@ const INNERS: [Inner; 10] = [
     Inner::Guard,
     Inner::Claim,
     Inner::WorkerUnderGuard,
+    Inner::Controller,
 ];
 
 /// Runs `work` with the fenced handle of an outer role, until `stop` completes.
@@ -121,6 +123,10 @@ async fn run_inner(inner: Inner, store: Store, cluster: Cluster) -> Result<()> {
         Inner::Schedules => {
             let clock = cluster.clock();
             store.schedules().with_clock(move || UNIX_EPOCH + clock.now()).run([]).await
+        }
+        Inner::Controller => {
+            let cache = store.scoped("inner/").typed::<u32>().cache(..).await?;
+            cache.reconcile(&store, async |_| Ok::<_, Error>(())).await
         }
         Inner::Guard => {
             let guard = store.lock("inner").acquire().await?;

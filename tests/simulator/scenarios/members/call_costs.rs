@@ -12,6 +12,7 @@ use super::round_trips::{ONE_WAY, SYNC, next_invoice};
 use quorate::internals::nanos;
 use quorate::queue::{JobState, Queue};
 use quorate::schedule::{Schedule, Schedules};
+use quorate::typed::TypedStore;
 use quorate::{Access, Compare, Error, KeyRange, Op, Result, Store};
 use quorate_sim::Cluster;
 
@@ -79,7 +80,11 @@ const ROWS: &[Row] = &rows![
     "entering a double barrier as the last participant": double_barrier,
     "joining a group, until another member sees it": join_group,
     "`transact` that reads one key, or prefetches its keys, and writes": transact,
-    "`transact` that only reads one key": read_only_transact,
+    "`transact` that only reads one key; `update` without a change": read_only_transact,
+    "`update`; `transact` that reads one range, and writes in it": update,
+    "the page after a cursor": next_page,
+    "creating an index, or a look-up in it": index,
+    "`catch_up` of a cache after a write elsewhere; the start of a controller": catch_up,
     "enqueuing, changing or ending a job; pausing a queue; deleting a schedule": job_writes,
     "`claim` of a ready job": claim,
     "`try_claim` of a ready job": try_claim,
@@ -116,6 +121,7 @@ async fn reads(probe: Probe) -> Result<()> {
     probe.time(store.range(KeyRange::prefix(probe.key()))).await?;
     probe.time(store.txn().then([Op::get(probe.key()), Op::get("other")])).await?;
     let _chunks = probe.time(store.chunks(KeyRange::prefix(probe.key()))).await?;
+    let _chunks = probe.time(store.typed::<u32>().chunks(KeyRange::prefix(probe.key()))).await?;
     probe.time(store.time_to_live(lease)).await?;
     probe.time(store.election(probe.key()).leader()).await?;
     probe.time(store.group(probe.key()).members()).await?;
@@ -257,7 +263,62 @@ async fn transact(probe: Probe) -> Result<()> {
 }
 
 async fn read_only_transact(probe: Probe) -> Result<()> {
-    probe.time(probe.store.transact(async |tx| tx.get("k").await)).await.map(drop)
+    probe.time(probe.store.transact(async |tx| tx.get("k").await)).await?;
+    probe.time(numbers(&probe).await?.update("a", |_| ())).await.map(drop)
+}
+
+/// Returns a new scope with the keys `a` and `b`.
+async fn numbers(probe: &Probe) -> Result<TypedStore<u32>> {
+    let numbers = probe.store.scoped(probe.key()).typed();
+    probe.store.txn().then([numbers.put("a", 0), numbers.put("b", 0)]).await?;
+    Ok(numbers)
+}
+
+async fn update(probe: Probe) -> Result<()> {
+    let numbers = numbers(&probe).await?;
+    probe.time(numbers.update("a", |number| *number += 1)).await?;
+    let append = probe.store.transact(async move |tx| {
+        let numbers = numbers.within(tx);
+        numbers.range(..).await?;
+        numbers.delete("a")?;
+        numbers.put("c", 0)
+    });
+    probe.time(append).await.map(drop)
+}
+
+async fn next_page(probe: Probe) -> Result<()> {
+    let numbers = numbers(&probe).await?;
+    let cursor = numbers.range(..).limit(1).await?.next;
+    probe.time(numbers.range(..).limit(1).after(cursor)).await.map(drop)
+}
+
+async fn index(probe: Probe) -> Result<()> {
+    let cache = numbers(&probe).await?.cache(..).await?;
+    let index = probe.time(cache.index(|number| [*number])).await?;
+    probe.time(async { index.get(&0) }).await.map(drop)
+}
+
+async fn catch_up(probe: Probe) -> Result<()> {
+    let cache = numbers(&probe).await?.cache(..).await?;
+    // Without a rest, a client has not heard of the write yet.
+    let write_elsewhere = async || {
+        probe.rest().await;
+        probe.other.put("elsewhere", "").await.map(|_| probe.cluster.clock().now())
+    };
+    let began = write_elsewhere().await?;
+    cache.catch_up().await?;
+    probe.record(began);
+
+    let began = write_elsewhere().await?;
+    let recorder = probe.clone();
+    let controller = cache.reconcile(&probe.store, async move |object| {
+        if object.key() == b"a" {
+            recorder.record(began);
+        }
+        Ok::<_, Error>(())
+    });
+    select(controller, probe.cluster.clock().sleep(ONE_WAY * 20)).await;
+    Ok(())
 }
 
 async fn job_writes(probe: Probe) -> Result<()> {
@@ -365,8 +426,9 @@ async fn scheduled_job(probe: Probe) -> Result<()> {
         })
     };
     select(Box::pin(join(runner, worker)), probe.cluster.clock().sleep(INTERVAL * 3)).await;
-    // A runner leaves the first due time to other runners for a while.
-    probe.times.lock().extend(delays.lock().last());
+    // A runner leaves the first due time to other runners for a while. All runs have the same
+    // phase, so a renewal can fall on the same later due time in each of them.
+    probe.times.lock().extend(delays.lock().iter().skip(1).min());
     Ok(())
 }
 

@@ -4,6 +4,8 @@
 //! executes the operations. The first two steps examine the state before the transaction, and
 //! change nothing.
 
+use std::cmp::Ordering;
+
 use super::{CallError, CallResponse, Kv, Model, TxnCommand};
 use quorate::Revision;
 use quorate::internals::{CompareCondition, CompareOperator, CompareTarget, JobCommand, OpCommand};
@@ -74,6 +76,12 @@ impl Model {
     /// missing key (`TXN-4`).
     fn holds(&self, compare: &CompareCondition, now: Revision) -> bool {
         let mut kvs = self.live(&compare.range, now).peekable();
+        if let CompareTarget::Listing(listed) = compare.target {
+            let kvs = Vec::from_iter(kvs.filter(|kv| !listed.reserved.skips(&kv.key)));
+            let is_same = kvs.len() as u64 == listed.keys
+                && kvs.iter().all(|kv| kv.modified <= listed.revision);
+            return accepts(compare, if is_same { Ordering::Equal } else { Ordering::Greater });
+        }
         if kvs.peek().is_none() {
             return holds_for(compare, None);
         }
@@ -124,11 +132,16 @@ fn holds_for(compare: &CompareCondition, kv: Option<&Kv>) -> bool {
         CompareTarget::Lease(operand) => kv.map_or_default(|kv| kv.lease).cmp(operand),
         // The stored attribute is always `None`, because no call in the model writes an attribute.
         CompareTarget::Attribute(operand) => None.cmp(operand),
+        CompareTarget::Listing(_) => unreachable!("a listing concerns the whole range"),
         CompareTarget::Value(operand) => match kv {
             Some(kv) => kv.value.cmp(operand),
             None => return false,
         },
     };
+    accepts(compare, ordering)
+}
+
+fn accepts(compare: &CompareCondition, ordering: Ordering) -> bool {
     match compare.operator {
         CompareOperator::Equal => ordering.is_eq(),
         CompareOperator::NotEqual => ordering.is_ne(),

@@ -235,5 +235,6 @@ fn condition(compare: &CompareCondition) -> Compare {
             Compare::attribute(range.start(), operand_value)
         }
         CompareTarget::Attribute(None) => Compare::no_attribute(range),
+        CompareTarget::Listing(_) => unreachable!("no random call has this condition"),
     }
 }

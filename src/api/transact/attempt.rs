@@ -1,0 +1,283 @@
+//! The state of one attempt, the requests for its keys, and the transaction that commits it.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+
+use bytes::Bytes;
+
+use super::read_set::ReadSet;
+use super::view::TransactionView;
+use super::{Isolation, Transaction};
+use crate::api::Store;
+use crate::api::txn::{TxnRequest, mismatch_error};
+use crate::api::write_back::{Merge, UnmergedPut, merge_values};
+use crate::base::format::Format;
+use crate::base::ids::{LeaseId, Revision};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{KeyRange, KeyValue, Query};
+use crate::requests::Freshness;
+use crate::state_machine::txn::{
+    DeleteCommand, OpCommand, OpCommandResponse, PutCommand, TxnCommand,
+};
+
+/// The maximum size of the keys that an attempt on a client remembers.
+const MAX_FETCHED_BYTES: usize = 16 << 20;
+
+/// The memory of a remembered key in addition to its data.
+const FETCHED_OVERHEAD_BYTES: usize = 160;
+
+/// The reads and the buffered writes of an attempt. All keys include the prefix of their scope.
+pub(super) struct AttemptState {
+    /// The keys that a client has received, so that it need not request them again.
+    pub(super) fetched: FetchedKeys,
+    pub(super) reads: ReadSet,
+    pub(super) writes: BTreeMap<Bytes, BufferedWrite>,
+    /// The puts of `writes` that must still be merged with the stored value, because the typed read
+    /// of their key was outside of this attempt. Each has the handle that has made it.
+    pub(super) unmerged: BTreeMap<Bytes, (Store, Merge)>,
+    /// The stored values in which a typed read of this attempt has found unknown fields.
+    #[cfg(feature = "serde")]
+    pub(super) partly_read: BTreeMap<Bytes, Bytes>,
+    /// The jobs to enqueue, in order.
+    pub(super) enqueues: Vec<OpCommand>,
+    /// The first read error. It is kept here because the caller's closure may have ignored it.
+    failed_read: Option<Error>,
+}
+
+impl AttemptState {
+    pub(super) fn new(format: Format) -> Self {
+        Self {
+            fetched: FetchedKeys::default(),
+            reads: ReadSet::new(format),
+            writes: BTreeMap::new(),
+            unmerged: BTreeMap::new(),
+            #[cfg(feature = "serde")]
+            partly_read: BTreeMap::new(),
+            enqueues: Vec::new(),
+            failed_read: None,
+        }
+    }
+
+    pub(super) fn discard_writes(&mut self) {
+        self.writes.clear();
+        self.unmerged.clear();
+        self.enqueues.clear();
+    }
+
+    pub(super) fn unmerged_value(&mut self, key: &Bytes) -> &mut Bytes {
+        match self.writes.get_mut(key) {
+            Some(BufferedWrite::Put(value, _)) => value,
+            _ => unreachable!("each later write removes the key from `unmerged`"),
+        }
+    }
+
+    fn into_command(self, revision: Revision, isolation: Isolation) -> TxnCommand {
+        let compares = match isolation {
+            Isolation::ReadCommitted => Vec::new(),
+            _ => self.reads.into_conditions(revision, self.writes.keys()),
+        };
+        let success = self.writes.into_iter().map(|(key, write)| write.into_command(key));
+        let success = success.chain(self.enqueues).collect();
+        TxnCommand { compares, success, failure: Vec::new() }
+    }
+}
+
+/// Keys at the revision of an attempt, up to [`MAX_FETCHED_BYTES`]. `None` if a key does not exist.
+#[derive(Default)]
+pub(super) struct FetchedKeys {
+    pub(super) by_key: BTreeMap<Bytes, Option<KeyValue>>,
+    bytes: usize,
+}
+
+impl FetchedKeys {
+    pub(super) fn insert(&mut self, key: &Bytes, kv: Option<&KeyValue>) {
+        let value_bytes = kv.map_or(0, KeyValue::value_len);
+        let bytes = self.bytes + 2 * key.len() + value_bytes + FETCHED_OVERHEAD_BYTES;
+        if bytes <= MAX_FETCHED_BYTES {
+            self.bytes = bytes;
+            self.by_key.insert(key.clone(), kv.cloned());
+        }
+    }
+}
+
+/// A write that is applied when the transaction commits.
+#[derive(Clone)]
+pub(super) enum BufferedWrite {
+    Put(Bytes, LeaseId),
+    /// A put that keeps the lease of the key. It does not name the lease, which may belong to
+    /// another client, or be meant to end with its key.
+    Update(Bytes),
+    Delete,
+}
+
+impl BufferedWrite {
+    /// Returns the value that the key has after this write.
+    pub(super) fn value(&self) -> Option<&Bytes> {
+        match self {
+            Self::Put(value, _) | Self::Update(value) => Some(value),
+            Self::Delete => None,
+        }
+    }
+
+    pub(super) fn into_command(self, key: Bytes) -> OpCommand {
+        match self {
+            Self::Put(value, lease) => {
+                OpCommand::Put(PutCommand { lease, ..PutCommand::new(key, value) })
+            }
+            Self::Update(value) => {
+                OpCommand::Put(PutCommand { ignore_lease: true, ..PutCommand::new(key, value) })
+            }
+            Self::Delete => {
+                OpCommand::Delete(DeleteCommand { range: KeyRange::key(key), prev: false })
+            }
+        }
+    }
+}
+
+impl Transaction {
+    /// Remembers keys on a client, so that later reads of them need no request.
+    pub(super) async fn fetch(&self, mut keys: Vec<Bytes>) -> Result<()> {
+        // A node must refuse the same keys as a client.
+        keys.iter().try_for_each(|key| self.store.scope().check_read_key(key))?;
+        if !self.store.has_remote_reads() {
+            return Ok(());
+        }
+        keys.retain(|key| !self.state.lock().fetched.by_key.contains_key(key));
+        for keys in keys.chunks(self.store.backend_limits().max_txn_ops) {
+            let kvs = match self.read_keys(keys, false).await {
+                // The values fit only into separate responses.
+                Err(error) if error.kind() == ErrorKind::TooLarge => continue,
+                result => self.note_failure(result)?,
+            };
+            let mut state = self.state.lock();
+            for (key, kv) in keys.iter().zip(kvs) {
+                state.fetched.insert(key, kv.as_ref());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the revision for a read, or 0 if the read chooses the newest one.
+    pub(super) fn read_revision(&self) -> Revision {
+        self.revision.get().copied().unwrap_or_default()
+    }
+
+    /// Returns whether a read that has asked for the revision `at` shows the state of the attempt.
+    ///
+    /// `newest` is the revision in its response. If first reads run concurrently, the first
+    /// response chooses the state, and a read of another state must be repeated.
+    pub(super) fn accepts_read(&self, at: Revision, newest: Revision) -> bool {
+        at.get() > 0 || *self.revision.get_or_init(|| newest) == newest
+    }
+
+    /// Returns the result of a read for the caller's closure, and keeps the first error.
+    pub(super) fn note_failure<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result {
+            self.state.lock().failed_read.get_or_insert_with(|| error.clone());
+        }
+        result
+    }
+
+    /// Reads keys in one request. Like them, the results have the prefix of the scope.
+    async fn read_keys(&self, keys: &[Bytes], keys_only: bool) -> Result<Vec<Option<KeyValue>>> {
+        let response = loop {
+            let at = self.revision.get().copied();
+            let success = keys.iter().map(|key| {
+                OpCommand::Range(Query { at, keys_only, ..Query::new(KeyRange::key(key.clone())) })
+            });
+            let txn = TxnCommand { success: success.collect(), ..TxnCommand::default() };
+            let freshness = Freshness { serializable: true, ..Freshness::default() };
+            let store = self.store.unfenced();
+            let mut request = TxnRequest::new(&store, Ok(txn), freshness, self.timeout);
+            let response = poll_fn(|context| request.poll(context)).await?;
+            if self.accepts_read(at.unwrap_or_default(), response.revision) {
+                break response;
+            }
+        };
+        if response.responses.len() != keys.len() {
+            return Err(mismatch_error());
+        }
+        let kvs = response.responses.into_iter().map(|response| match response {
+            OpCommandResponse::Range { mut page, .. } => Ok(page.kvs.pop()),
+            _ => Err(mismatch_error()),
+        });
+        kvs.collect()
+    }
+
+    /// Merges all `unmerged` puts before the commit.
+    ///
+    /// A key that the closure has only written must not count as read, because that could cause a
+    /// conflict, and the handle may lack the access. So it is merged like a plain put.
+    pub(super) async fn merge_values(&mut self) -> Result<()> {
+        let mut keys = Vec::new();
+        let mut puts = Vec::new();
+        for (key, (store, merge)) in self.state.get_mut().unmerged.clone() {
+            if self.state.get_mut().reads.mod_revision(&key).is_some() {
+                TransactionView::new(self, &store).merge_at_revision(&key).await?;
+                continue;
+            }
+            let value = self.state.get_mut().unmerged_value(&key).clone();
+            let short_key = store.scope().strip_key(&key);
+            puts.push(UnmergedPut { store, key: short_key, value, merge });
+            keys.push(key);
+        }
+        if puts.is_empty() {
+            return Ok(());
+        }
+        let mut merging = merge_values(puts, self.timeout);
+        let values = poll_fn(|context| merging.poll(context)).await?;
+        let state = self.state.get_mut();
+        for (key, value) in keys.iter().zip(values) {
+            *state.unmerged_value(key) = value?;
+            state.unmerged.remove(key);
+        }
+        Ok(())
+    }
+
+    /// Returns the revision of the reads and the transaction to commit, or `None` if that revision
+    /// was compacted.
+    pub(super) async fn into_txn(
+        mut self,
+        isolation: Isolation,
+    ) -> Result<Option<(Revision, TxnCommand)>> {
+        let reads = match self.state.get_mut().failed_read.take() {
+            Some(error) => Err(error),
+            None if isolation == Isolation::SerializableSnapshot => self.read_written_keys().await,
+            None => Ok(()),
+        };
+        match reads {
+            Ok(()) => {
+                let revision = self.revision();
+                Ok(Some((revision, self.state.into_inner().into_command(revision, isolation))))
+            }
+            Err(error) if error.is_compacted() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Makes all written keys count as read, so that the commit can compare their exact
+    /// modification revisions.
+    ///
+    /// The simpler condition "no put since the attempt started" would not detect a deletion,
+    /// because the modification revision of a missing key is 0.
+    async fn read_written_keys(&mut self) -> Result<()> {
+        let mod_revision =
+            |kv: &Option<KeyValue>| kv.as_ref().map_or_default(KeyValue::mod_revision);
+        let AttemptState { fetched, reads, writes, .. } = self.state.get_mut();
+        let mut unread = Vec::new();
+        for key in writes.keys() {
+            match reads.mod_revision(key).or_else(|| fetched.by_key.get(key).map(mod_revision)) {
+                Some(revision) => reads.add_key(key.clone(), revision),
+                None => unread.push(key.clone()),
+            }
+        }
+        if unread.is_empty() {
+            return Ok(());
+        }
+        let kvs = self.read_keys(&unread, true).await?;
+        for (key, kv) in unread.into_iter().zip(kvs) {
+            self.state.get_mut().reads.add_key(key, mod_revision(&kv));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,285 @@
+//! Reads and writes in an attempt, with the scope and the access of one handle.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::Transaction;
+use super::attempt::BufferedWrite;
+use crate::api::Store;
+use crate::api::call::BuiltRequest;
+use crate::api::response::RangeResponse;
+use crate::api::txn::check_handle;
+#[cfg(feature = "serde")]
+use crate::api::write_back::Merge;
+use crate::base::ids::{LeaseId, Revision};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{KeyRange, KeyValue, Query, ReservedKeys, key_after};
+use crate::state_machine::txn::OpCommand;
+
+/// A transaction as one handle sees it. Keys lack the prefix of that handle, unless they are full.
+///
+/// If the handle is not that of the transaction, it has the rules of an operation in a `Txn`.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::api) struct TransactionView<'t> {
+    tx: &'t Transaction,
+    pub(in crate::api) store: &'t Store,
+}
+
+impl<'t> TransactionView<'t> {
+    pub(in crate::api) fn new(tx: &'t Transaction, store: &'t Store) -> Self {
+        Self { tx, store }
+    }
+
+    pub(in crate::api) async fn get(self, key: Bytes) -> Result<Option<Bytes>> {
+        let full_key = self.readable_key(key)?;
+        self.merge_at_revision(&full_key).await?;
+        match self.buffered(&full_key) {
+            Some(write) => Ok(write.value().cloned()),
+            None => Ok(self.read_key(full_key).await?.map(|kv| kv.value_bytes())),
+        }
+    }
+
+    pub(super) async fn mod_revision(self, key: Bytes) -> Result<Revision> {
+        Ok(self.read_key(self.readable_key(key)?).await?.map_or_default(|kv| kv.mod_revision()))
+    }
+
+    pub(super) async fn lease(self, key: Bytes) -> Result<Option<LeaseId>> {
+        let full_key = self.readable_key(key)?;
+        let lease = match self.buffered(&full_key) {
+            Some(BufferedWrite::Put(_, lease)) => Some(lease),
+            Some(BufferedWrite::Delete) => None,
+            Some(BufferedWrite::Update(_)) | None => {
+                self.read_key(full_key).await?.and_then(|kv| kv.lease())
+            }
+        };
+        Ok(lease.filter(|lease| lease.get() != 0))
+    }
+
+    /// Returns the keys and values of a range. A `limit` of 0 means none.
+    pub(in crate::api) async fn range(
+        self,
+        range: KeyRange,
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>> {
+        let scope = self.store.scope();
+        let mut full_range = scope.full_range(range.clone())?;
+        self.check_read(&full_range)?;
+        let reserved = ReservedKeys::of_request(&full_range, self.tx.skips_reserved);
+        let is_selected = |key: &[u8]| full_range.contains(key) && !reserved.skips(key);
+        let writes = self.merged_writes(is_selected).await?;
+        // Each buffered write can hide one stored key.
+        let stored_limit = if limit == 0 { 0 } else { limit.saturating_add(writes.len()) };
+        let stored = self.read_range(range, stored_limit).await?.kvs;
+
+        let full_keys = stored.iter().map(|kv| Bytes::copy_from_slice(kv.record().key()));
+        let full_keys = Vec::from_iter(full_keys);
+        let pairs = full_keys.iter().cloned().zip(stored.iter().map(KeyValue::value_bytes));
+        let mut pairs = apply_writes(pairs, writes);
+        if let Some((last, _)) = limit.checked_sub(1).and_then(|index| pairs.get(index)) {
+            full_range = full_range.before(key_after(last));
+            pairs.truncate(limit);
+        }
+
+        let mut state = self.tx.state.lock();
+        if self.store.has_remote_reads() {
+            for (key, kv) in full_keys.iter().zip(&stored) {
+                state.fetched.insert(key, Some(kv));
+            }
+        }
+        let found = full_keys.into_iter().zip(stored.iter().map(KeyValue::mod_revision));
+        let found = found.take_while(|(key, _)| full_range.contains(key));
+        state.reads.add_range(scope, &full_range, reserved, found);
+        Ok(pairs.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
+    }
+
+    pub(in crate::api) fn put(self, key: Bytes, value: Bytes, lease: LeaseId) -> Result<()> {
+        self.write(self.store.scope().full_key(key)?, BufferedWrite::Put(value, lease))
+    }
+
+    pub(in crate::api) async fn put_keeping_lease(self, key: Bytes, value: Bytes) -> Result<()> {
+        if self.get(key.clone()).await?.is_none() {
+            let key = key.escape_ascii();
+            let text = format!("cannot keep the lease of \"{key}\": the key does not exist");
+            return Err(Error::new(ErrorKind::KeyNotFound, text));
+        }
+        let full_key = self.store.scope().full_key(key)?;
+        let write = match self.buffered(&full_key) {
+            Some(BufferedWrite::Put(_, lease)) => BufferedWrite::Put(value, lease),
+            _ => BufferedWrite::Update(value),
+        };
+        self.write(full_key, write)
+    }
+
+    pub(in crate::api) fn delete(self, key: Bytes) -> Result<()> {
+        self.write(self.store.scope().full_key(key)?, BufferedWrite::Delete)
+    }
+
+    fn write(self, full_key: Bytes, write: BufferedWrite) -> Result<()> {
+        self.check(|| write.clone().into_command(full_key.clone()))?;
+        let mut state = self.tx.state.lock();
+        state.unmerged.remove(&full_key);
+        state.writes.insert(full_key, write);
+        Ok(())
+    }
+
+    fn buffered(self, full_key: &Bytes) -> Option<BufferedWrite> {
+        self.tx.state.lock().writes.get(full_key).cloned()
+    }
+
+    /// Returns the buffered writes of the selected keys, after it has merged their values.
+    async fn merged_writes(
+        self,
+        is_selected: impl Fn(&[u8]) -> bool,
+    ) -> Result<Vec<(Bytes, BufferedWrite)>> {
+        let unmerged = Vec::from_iter(self.tx.state.lock().unmerged.keys().cloned());
+        for key in unmerged {
+            if is_selected(&key) {
+                self.merge_at_revision(&key).await?;
+            }
+        }
+        let state = self.tx.state.lock();
+        let selected = state.writes.iter().filter(|(key, _)| is_selected(key));
+        Ok(selected.map(|(key, write)| (key.clone(), write.clone())).collect())
+    }
+
+    /// Reads a key and merges its put, if that is one of the `unmerged` puts.
+    pub(super) async fn merge_at_revision(self, full_key: &Bytes) -> Result<()> {
+        if !self.tx.state.lock().unmerged.contains_key(full_key) {
+            return Ok(());
+        }
+        let stored = self.read_key(full_key.clone()).await?;
+        let mut state = self.tx.state.lock();
+        if let (Some(&(_, merge)), Some(stored)) = (state.unmerged.get(full_key), stored) {
+            let value = state.unmerged_value(full_key);
+            *value = merge(&self.store.scope().strip_key(full_key), stored.value(), value.clone())?;
+        }
+        state.unmerged.remove(full_key);
+        Ok(())
+    }
+
+    /// Returns the stored version of a key, which then counts as read.
+    async fn read_key(self, full_key: Bytes) -> Result<Option<KeyValue>> {
+        let fetched = self.tx.state.lock().fetched.by_key.get(&full_key).cloned();
+        let kv = match fetched {
+            Some(kv) => kv,
+            None => self.request_key(&full_key).await?,
+        };
+        let mod_revision = kv.as_ref().map_or_default(KeyValue::mod_revision);
+        self.tx.state.lock().reads.add_key(full_key, mod_revision);
+        Ok(kv)
+    }
+
+    async fn request_key(self, full_key: &Bytes) -> Result<Option<KeyValue>> {
+        loop {
+            let at = self.tx.read_revision();
+            let get = self.store.get(self.store.scope().strip_key(full_key));
+            let response = self.read(get.at(at).serializable()).await?;
+            if self.tx.accepts_read(at, response.header.revision) {
+                if self.store.has_remote_reads() {
+                    self.tx.state.lock().fetched.insert(full_key, response.kv.as_ref());
+                }
+                return Ok(response.kv);
+            }
+        }
+    }
+
+    async fn read_range(self, range: KeyRange, limit: usize) -> Result<RangeResponse> {
+        loop {
+            let at = self.tx.read_revision();
+            let read = self.store.range(range.clone()).limit(limit).at(at).serializable();
+            let read = if self.tx.skips_reserved { read } else { read.include_reserved() };
+            let response = self.read(read).await?;
+            if self.tx.accepts_read(at, response.header.revision) {
+                return Ok(response);
+            }
+        }
+    }
+
+    async fn read<R: BuiltRequest>(self, request: R) -> Result<R::Response> {
+        let request = match self.tx.timeout {
+            Some(timeout) => request.with_timeout(timeout),
+            None => request,
+        };
+        self.tx.note_failure(request.await)
+    }
+
+    /// Returns the full form of a key, unless this view may not read it.
+    fn readable_key(self, key: Bytes) -> Result<Bytes> {
+        let full_key = self.store.scope().full_key(key)?;
+        self.check_read(&KeyRange::key(&full_key))?;
+        Ok(full_key)
+    }
+
+    fn check_read(self, full_range: &KeyRange) -> Result<()> {
+        self.tx.note_failure(self.check(|| OpCommand::Range(Query::new(full_range.clone()))))
+    }
+
+    /// Checks an operation of another handle. The commit checks only the transaction's own handle.
+    fn check(self, op: impl FnOnce() -> OpCommand) -> Result<()> {
+        if std::ptr::eq(self.store, &self.tx.store) {
+            return Ok(());
+        }
+        check_handle(self.store, &self.tx.store, &op())
+    }
+}
+
+/// What typed values need to keep their unknown fields.
+#[cfg(feature = "serde")]
+impl TransactionView<'_> {
+    /// Records that a typed read has found unknown fields in `value`.
+    pub(in crate::api) fn note_partial_read(self, key: Bytes, value: Bytes) {
+        let full_key = self.store.scope().add_prefix(key);
+        self.store.backend().caller_state().partial_reads.insert(&full_key);
+        let mut state = self.tx.state.lock();
+        if !state.writes.contains_key(&full_key) {
+            state.partly_read.insert(full_key, value);
+        }
+    }
+
+    /// Like [`put`](Self::put), but merges `value` with the one that it replaces.
+    pub(in crate::api) fn put_merged(
+        self,
+        key: &Bytes,
+        value: Bytes,
+        lease: LeaseId,
+        merge: Merge,
+    ) -> Result<()> {
+        let full_key = self.store.scope().full_key(key.clone())?;
+        let state = self.tx.state.lock();
+        let buffered =
+            state.writes.get(&full_key).filter(|_| !state.unmerged.contains_key(&full_key));
+        let known = buffered
+            .map(BufferedWrite::value)
+            .or_else(|| state.partly_read.get(&full_key).map(Some));
+        let is_known = known.is_some();
+        let value = match known.flatten() {
+            Some(old) => merge(key, old, value)?,
+            None => value,
+        };
+        drop(state);
+        self.write(full_key.clone(), BufferedWrite::Put(value, lease))?;
+        if !is_known {
+            self.tx.state.lock().unmerged.insert(full_key, (self.store.clone(), merge));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the `stored` pairs after `writes`. Both are in ascending order, like the result.
+fn apply_writes(
+    stored: impl Iterator<Item = (Bytes, Bytes)>,
+    writes: Vec<(Bytes, BufferedWrite)>,
+) -> Vec<(Bytes, Bytes)> {
+    if writes.is_empty() {
+        return stored.collect();
+    }
+    let mut pairs = BTreeMap::from_iter(stored);
+    for (key, write) in writes {
+        match write.value() {
+            Some(value) => pairs.insert(key, value.clone()),
+            None => pairs.remove(&key),
+        };
+    }
+    pairs.into_iter().collect()
+}

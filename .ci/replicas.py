@@ -9,7 +9,9 @@ import json
 import subprocess
 import tempfile
 import urllib.parse
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Self
 
 import packages
 from cluster import TARGET, eventually, expect, free_port
@@ -20,7 +22,7 @@ CLI = TARGET / "debug/quorate"
 NAMES = ["a", "b", "c"]
 
 
-def build(*arguments):
+def build(*arguments: str) -> None:
     """Builds with the features of the tests, so that most of their build is reused."""
     subprocess.run(["cargo", "build", "--locked", "--workspace", *arguments], cwd=ROOT, check=True)
 
@@ -37,7 +39,7 @@ def request(port, path, method="GET"):
 class Processes(contextlib.ExitStack):
     """A temporary folder, and processes that are killed at the end."""
 
-    def __enter__(self):
+    def __enter__(self) -> Self:
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.push(self.print_logs)
         return self
@@ -57,7 +59,13 @@ class Processes(contextlib.ExitStack):
 class Replicas:
     """Three replicas that run one command."""
 
-    def __init__(self, processes, command, variables_of=lambda name: {}, cli_program=CLI):
+    def __init__(
+        self,
+        processes: Processes,
+        command: Sequence[str | Path],
+        variables_of: Callable[[str], dict[str, str]] = lambda name: {},
+        cli_program: str | Path = CLI,
+    ) -> None:
         self.processes = processes
         self.command = command
         self.cli_program = cli_program
@@ -69,7 +77,7 @@ class Replicas:
         for name in NAMES:
             self.start(name)
 
-    def address(self, name, kind):
+    def address(self, name: str, kind: str) -> str:
         return f"127.0.0.1:{self.ports[name][kind]}"
 
     def client_environment(self, client):
@@ -78,12 +86,12 @@ class Replicas:
             "QUORATE_CREDENTIALS": f"credentials/{client}.pem",
         }
 
-    def cli(self, *arguments):
+    def cli(self, *arguments: str) -> str:
         command = [self.cli_program, *arguments]
         environment = self.client_environment("operator")
         return packages.run(*command, cwd=self.processes.folder, env=environment)
 
-    def start(self, name):
+    def start(self, name: str) -> None:
         environment = {}
         for kind in "clients", "probes", "dashboard":
             environment[f"QUORATE_LISTEN_{kind.upper()}"] = self.address(name, kind)
@@ -97,20 +105,20 @@ class Replicas:
         )
         self.replicas[name] = self.processes.start(name, self.command, env=environment)
 
-    def bootstrap(self):
+    def bootstrap(self) -> Self:
         self.cli("bootstrap", "--node", "a", "--timeout", "60")
         self.wait_ready()
         return self
 
-    def wait_ready(self):
+    def wait_ready(self) -> None:
         for name in NAMES:
             eventually(lambda: expect(request(self.ports[name]["probes"], "/ready")[0], 200), 60)
 
-    def kill(self, name):
+    def kill(self, name: str) -> None:
         self.replicas[name].kill()
         self.replicas[name].wait()
 
-    def restart(self, name):
+    def restart(self, name: str) -> None:
         self.replicas[name].terminate()
         expect(self.replicas[name].wait(30), 0)
         self.start(name)

@@ -17,7 +17,7 @@ const WORKLOADS: &str = "\
 Workloads:
   put get-lin get-ser get-under-writes range count txn-cas transact delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
-  watch-late cache-read group-join group-join-kept
+  watch-late cache-read group-join group-join-kept records
   hot-counter hot-counter-burst hot-counter-locked overload
   acquire release next-invoice campaign lock-pass (with --via followers)
   long-delete lease lease-expiry idle-sessions mutex jobs idle-jobs failover
@@ -335,12 +335,12 @@ impl LoadOptions {
         {
             return Err("--network processes supports only workloads that use the leader");
         }
-        let is_single_call = |name: &String| crate::single_calls::SingleCall::named(name).is_some();
+        let is_single_call = |name: &String| name == "records" || SingleCall::named(name).is_some();
         if self.via == MemberChoice::FollowerClient
             && !(cfg!(feature = "tcp") && self.workloads.iter().all(is_single_call))
         {
             return Err(
-                "--via follower-client requires --features tcp, and runs only single calls",
+                "--via follower-client requires --features tcp, and single calls or records",
             );
         }
         let has_clients = self.via == MemberChoice::Clients;

@@ -92,6 +92,7 @@ impl Bench {
             "transact" => self.transacts(),
             "delete" => self.deletes(),
             "long-delete" => self.long_deletes(),
+            "records" => self.records(),
             "load" => self.load(),
             "watch-same" => self.watches("watch-same", true, None),
             "watch-distinct" => self.watches("watch-distinct", false, None),

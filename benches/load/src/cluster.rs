@@ -432,6 +432,7 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
         .heartbeat_interval(options.heartbeat)
         .election_timeout(options.election)
         .voters(options.members.saturating_sub(options.standbys))
+        .application_version(env!("CARGO_PKG_VERSION"))
         .promotion_delay(Duration::ZERO);
     let config = options.with_storage_settings(config);
     if options.sync_time.is_zero() {

@@ -57,7 +57,7 @@
 //! describes the hot counter, and `views.rs` the workloads of groups, late watchers and caches.
 //! `single_calls.rs` describes `acquire`, `release`, `next-invoice`, `campaign` and `lock-pass`.
 //! `sick_leader.rs` describes `sick-leader`.
-//! `overload.rs` describes `overload`.
+//! `overload.rs` describes `overload`, and `records.rs` describes `records`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -93,6 +93,7 @@ mod messages;
 mod overload;
 mod pacer;
 mod processes;
+mod records;
 mod report;
 mod rest;
 #[cfg(feature = "tcp")]

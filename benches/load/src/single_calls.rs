@@ -75,12 +75,20 @@ impl<T> StartedCall<T> {
 
 impl Bench {
     pub(crate) fn single_calls(&self, name: &str, call: SingleCall) -> BoxResult<()> {
+        self.with_single_caller(|stores| self.measure_call(name, call, stores))
+    }
+
+    /// Runs `measure` with the stores that `--via` selects, which can be a client of a follower.
+    pub(crate) fn with_single_caller(
+        &self,
+        measure: impl FnOnce(&[Store]) -> BoxResult<()>,
+    ) -> BoxResult<()> {
         #[cfg(feature = "tcp")]
         if self.options.via == crate::args::MemberChoice::FollowerClient {
             let (_listener, client) = self.cluster.connect_to_follower()?;
-            return self.measure_call(name, call, &[client]);
+            return measure(&[client]);
         }
-        self.measure_call(name, call, &self.cluster.stores()?)
+        measure(&self.cluster.stores()?)
     }
 
     fn measure_call(&self, name: &str, call: SingleCall, stores: &[Store]) -> BoxResult<()> {

@@ -14,7 +14,9 @@ import sys
 import tempfile
 import time
 import urllib.request
+from collections.abc import Callable, Container, Iterable
 from pathlib import Path
+from typing import Any, TypeVar
 
 from packages import HERE, run
 
@@ -22,6 +24,8 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", HERE.parents[2] / "target")).re
 ADDRESS, OUTSIDE_ADDRESS = "127.0.0.1", "127.0.0.2"
 # Below the range from which Linux takes the ports of outgoing connections.
 UNUSED_PORTS = random.sample(range(20000, 32000), 1000)
+
+T = TypeVar("T")
 
 
 def argument_parser(description):
@@ -46,7 +50,7 @@ def free_port():
             return port
 
 
-def eventually(check, seconds=30):
+def eventually(check: Callable[[], T], seconds: float = 30) -> T:
     """Retries `check` until it raises no error, and returns its result."""
     deadline = time.monotonic() + seconds
     while True:
@@ -58,7 +62,7 @@ def eventually(check, seconds=30):
             time.sleep(0.1)
 
 
-def run_steps(steps, *arguments):
+def run_steps(steps: Iterable[Callable[..., object]], *arguments: object) -> None:
     """Calls each step with the arguments, and prints its name and its duration."""
     for step in steps:
         start = time.monotonic()
@@ -66,12 +70,12 @@ def run_steps(steps, *arguments):
         print(f"ok {time.monotonic() - start:5.1f}s  {step.__name__.replace('_', ' ')}")
 
 
-def expect(seen, wanted):
+def expect(seen: object, wanted: object) -> None:
     """Fails unless both values are equal."""
     assert seen == wanted, f"wanted {wanted!r}, saw {seen!r}"
 
 
-def expect_in(part, whole):
+def expect_in(part: object, whole: Container[Any]) -> None:
     """Fails unless `whole` contains `part`."""
     assert part in whole, f"wanted {part!r} in {whole!r}"
 

@@ -188,6 +188,8 @@ mod pages {
     struct LeadersAndRoles;
     #[doc = include_str!("../../../docs/guides/locks.md")]
     struct Locks;
+    #[doc = include_str!("../../../docs/guides/records-and-controllers.md")]
+    struct RecordsAndControllers;
     #[doc = include_str!("../../../docs/guides/rollouts.md")]
     struct Rollouts;
     #[doc = include_str!("../../../docs/guides/schedules.md")]

@@ -1,8 +1,8 @@
 //! Which leases have a grace after an outage (`cluster/replication/lease_clock.rs`).
 //!
-//! The end of a lease does harm if it takes a living process out of a list, deletes data, or costs
-//! a job an attempt. A lock, a leadership or a shard is different: its holder has given it up at
-//! its own deadline, so a grace would only delay the next holder.
+//! The end of a lease does harm if it takes a living process out of a list, deletes data, costs a
+//! job an attempt, or hides the version of a client. A lock, a leadership or a shard is different:
+//! its holder has given it up at its own deadline, so a grace would only delay the next holder.
 //!
 //! Only the leader uses this module, to choose its ticks. No effect of an entry depends on it.
 
@@ -18,12 +18,13 @@ impl StateMachine {
     pub fn first_graced_expiry(&self) -> Option<u64> {
         let leases = &self.state.leases;
         let alive = |id: LeaseId| leases.get(id).filter(|lease| leases.is_alive(lease));
-        let has_graced_key = |id: &LeaseId| {
-            alive(*id).is_some_and(|lease| lease.keys().any(|key| self.has_grace(key, *id)))
+        let is_graced = |id: &LeaseId| {
+            alive(*id).is_some_and(|lease| {
+                lease.stated_version().is_some() || lease.keys().any(|key| self.has_grace(key, *id))
+            })
         };
-        let states_version = |id| alive(id).is_some_and(|lease| lease.stated_version().is_some());
-        let first = leases.ids_by_expiry().find(|id| has_graced_key(id) || states_version(*id));
-        self.jobs.claim_leases().chain(first).filter_map(|id| alive(id)?.until).min()
+        let first_graced = leases.ids_by_expiry().find(is_graced);
+        self.jobs.claim_leases().chain(first_graced).filter_map(|id| alive(id)?.until).min()
     }
 
     fn has_grace(&self, key: &[u8], lease: LeaseId) -> bool {

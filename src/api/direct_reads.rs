@@ -106,6 +106,10 @@ impl Store {
 
     /// Waits until this node, or the member of this client, has reached `revision`.
     pub(crate) async fn await_revision(&self, revision: Revision) -> Result<()> {
+        // A response has often told a client already that its member has the revision.
+        if self.info().revision >= revision {
+            return Ok(());
+        }
         if self.is_client() {
             return self.start(wait::Progress { revision }, Duration::MAX)?.await;
         }

@@ -204,7 +204,11 @@ impl<K: Ord + Clone, T, C: Codec<T>> IndexShared<K, T, C> {
             Ok(value) => entries.insert(CacheEntry(kv), (self.terms_of)(&value)),
             Err(error) => {
                 let Some(hidden) = self.log.admit(self.records.store().now()) else { return };
-                tracing::warn!(error = %Escaped(&error), hidden, "an index leaves out a record");
+                let scope = self.records.store().scope().prefix().escape_ascii();
+                tracing::warn!(
+                    scope = %Escaped(&scope), error = %Escaped(&error), hidden,
+                    "an index leaves out a record"
+                );
             }
         }
     }

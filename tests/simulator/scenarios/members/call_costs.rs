@@ -300,9 +300,11 @@ async fn index(probe: Probe) -> Result<()> {
 
 async fn catch_up(probe: Probe) -> Result<()> {
     let cache = numbers(&probe).await?.cache(..).await?;
-    // Without a rest, a client has not heard of the write yet.
+    // A client hears of a write elsewhere with its next pong. So begin just after a pong, and do
+    // not rest after the write.
     let write_elsewhere = async || {
         probe.rest().await;
+        cache.wait_for(probe.other.put("elsewhere", "").await?.header.revision).await?;
         probe.other.put("elsewhere", "").await.map(|_| probe.cluster.clock().now())
     };
     let began = write_elsewhere().await?;

@@ -50,12 +50,13 @@ class PodMetrics(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         path = self.headers["X-Forwarded-Uri"]
-        [name] = [name for name in PODS if path.endswith(f"/pods/{name}:7002/proxy/metrics")]
+        [name] = [name for name in PODS if f"/pods/{name}:7002/proxy/" in path]
         store = self.server.store
+        if path.endswith("/ready/member"):
+            self.send_response(200 if store.works(name) else 503)
+            return self.end_headers()
         raised = store.alarms.get(name, [])
         store.scrapes += 1
-        if raised is not None and "halted" not in raised and not store.works(name):
-            raised = [*raised, "not_ready"]
         if raised is None:
             return self.send_error(404)
         self.send_response(200)
@@ -324,6 +325,21 @@ def alarms_do_not_delay_an_unready_pod(store):
     store.wait_for_output("evicted store-0")
 
 
+def rollback_replaces_a_lagging_member_despite_its_alarm(store):
+    # Such a member knows the Raft leader, so it lacks the alarm `not_ready`.
+    store.broken.add(("store-2", NEW))
+    store.apply_new_image()
+    store.start_update()
+    store.wait("a lagging pod", lambda: (
+        "store-2" in store.pods and version_of(store.pods["store-2"]) == NEW
+        and store.pods["store-2"]["status"]["phase"] == "Running"))
+    store.alarms = {"store-0": ["voter_lagging"]}
+    store.kubectl("rollout", "undo", "statefulset/store")
+    store.wait("the previous version", lambda: store.running().get("store-2") == OLD)
+    store.alarms = {}
+    store.finish_update(OLD)
+
+
 def rollback_of_a_held_voter_waits_for_alarms(store):
     store.held.add(("store-2", NEW))
     store.apply_new_image()
@@ -394,6 +410,7 @@ def pods_reserve_what_they_may_use(store):
 SCENARIOS = [update_completes, update_waits_for_an_unready_pod,
              rollback_replaces_the_unready_pod_first, update_waits_for_alarms,
              alarms_do_not_delay_an_unready_pod, rollback_of_a_held_voter_waits_for_alarms,
+             rollback_replaces_a_lagging_member_despite_its_alarm,
              update_replaces_several_held_pods, update_needs_the_budget,
              clients_reach_only_ready_pods, pods_reserve_what_they_may_use]
 

@@ -11,7 +11,7 @@
 # a pod as down, so it refuses every eviction while two pods are held. The script then deletes one.
 set -euo pipefail
 name=store
-metrics_port=7002
+probes_port=7002
 # After a restart, the members need several election timeouts to notice a cut link or a lag.
 watch_seconds=10
 
@@ -40,25 +40,22 @@ evict() {
   esac
 }
 
-# read_metrics POD: prints the metrics of a pod, or why they are unreadable.
-read_metrics() {
+# get_path POD PATH: prints what a pod serves on its port for probes, or why it has failed.
+get_path() {
   "${kubectl[@]}" get --request-timeout 5s \
-    --raw "/api/v1/namespaces/$namespace/pods/$1:$metrics_port/proxy/metrics" 2>&1
+    --raw "/api/v1/namespaces/$namespace/pods/$1:$probes_port/proxy/$2" 2>&1
 }
 
-# is_held POD: succeeds if the member of an unready pod is ready, and has room on its disk.
+# is_held POD: succeeds if the member of an unready pod is ready.
 is_held() {
-  local output
-  output=$(read_metrics "$1") &&
-    grep -q '^quorate_alarm{.*kind="not_ready".*} 0' <<<"$output" &&
-    ! grep -qE '^quorate_alarm\{.*kind="(disk_full|halted)".*\} 1' <<<"$output"
+  get_path "$1" ready/member >/dev/null
 }
 
 # find_risks POD...: prints a line for each reason why the restart of a pod could stop the writes.
 find_risks() {
   local pod output kind
   for pod in "$@"; do
-    if ! output=$(read_metrics "$pod"); then
+    if ! output=$(get_path "$pod" metrics); then
       echo "  cannot read the alarms of $pod (needs QUORATE_METRICS and pods/proxy): $output"
     elif ! grep -q '^quorate_alarm{' <<<"$output"; then
       echo "  cannot read the alarms of $pod: its metrics lack quorate_alarm"

@@ -75,9 +75,9 @@ pub(crate) use attributes::attributes_changed;
 pub use bootstrap::Bootstrap;
 pub(crate) use bootstrap::{bootstrap, check_above_revision};
 use cache::CacheCall;
-#[cfg(feature = "serde")]
-pub(crate) use cache::ChangeFeed;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheSubscription};
+#[cfg(feature = "serde")]
+pub(crate) use cache::{ChangeFeed, KeptVersions};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 use chunks::ChunksQuery;

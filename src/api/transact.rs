@@ -248,7 +248,7 @@ where
             tx.rollback();
         }
 
-        let Some((revision, txn)) = tx.into_txn(isolation).await? else { continue };
+        let Some((revision, txn)) = tx.into_txn(isolation, has_conflicted).await? else { continue };
         let respond = |revision| {
             let header = Header::new(store, revision);
             result.map(|value| TransactResponse { header, value, attempts })

@@ -25,6 +25,7 @@ test_both! {
     a_large_range_is_one_condition_that_sees_every_change,
     a_limited_range_conflicts_only_in_the_part_that_was_read,
     a_limited_range_includes_the_writes_of_its_transaction,
+    a_range_can_exceed_one_response_of_a_client,
     format_1_checks_each_key_of_a_range,
     typed_chunks_keep_an_invalid_value_in_its_item,
 }
@@ -234,7 +235,8 @@ async fn a_large_range_is_one_condition_that_sees_every_change(via: Via) -> anyh
         }
         Ok(())
     });
-    Ok(read_many.await?.value)
+    read_many.await?;
+    Ok(())
 }
 
 /// TXN-32
@@ -266,6 +268,21 @@ async fn a_limited_range_includes_the_writes_of_its_transaction(via: Via) -> any
         (done.attempts, done.value),
         (1, vec!["0002".into(), "0002-new".into(), "0003".into()])
     );
+    Ok(())
+}
+
+/// TXN-32
+async fn a_range_can_exceed_one_response_of_a_client(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    for number in 0..12 {
+        store.put(format!("tasks/{number:02}"), vec![0; 500 << 10]).await?;
+    }
+    for (limit, keys) in [(0, 12), (11, 11)] {
+        let read = store.transact(async |tx| tx.range(..).limit(limit).await);
+        assert_eq!(read.await?.value.len(), keys);
+    }
+    assert!(!conflicts(&store, 10, true, delete("10")).await?);
+    assert!(conflicts(&store, 10, true, delete("09")).await?);
     Ok(())
 }
 

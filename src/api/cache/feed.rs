@@ -14,6 +14,9 @@ use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
 
+/// The size of the skipped versions that a feed keeps.
+const MAX_SKIPPED_BYTES: usize = 4 << 20;
+
 /// The memory of a skipped version in addition to its key and its value.
 const SKIPPED_OVERHEAD_BYTES: usize = 64;
 
@@ -25,6 +28,15 @@ pub(crate) struct ChangeFeed {
     waker: WakerSlot,
 }
 
+/// Which of the versions that the merging skips a feed keeps for its consumer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeptVersions {
+    None,
+    /// Those of keys that were created and deleted again, without their values.
+    VanishedKeys,
+    All,
+}
+
 /// The part of a feed that the lock of its cache protects.
 pub(super) struct FeedState {
     differences: Differences,
@@ -34,15 +46,22 @@ pub(super) struct FeedState {
     skipped: Vec<KeyValue>,
     /// The size of all versions that were skipped since the last call of `take_skipped`.
     skipped_bytes: usize,
-    max_skipped_bytes: usize,
+    kept: KeptVersions,
 }
 
 impl FeedState {
     pub(super) fn push(&mut self, change: CacheChange) {
         let Some(skipped) = self.differences.push(change) else { return };
+        let skipped = match self.kept {
+            KeptVersions::All => skipped,
+            KeptVersions::VanishedKeys if !self.differences.by_key.contains_key(skipped.key()) => {
+                skipped.without_value().detached()
+            }
+            KeptVersions::VanishedKeys | KeptVersions::None => return,
+        };
         let bytes = skipped.key().len() + skipped.value().len() + SKIPPED_OVERHEAD_BYTES;
         self.skipped_bytes = self.skipped_bytes.saturating_add(bytes);
-        if self.skipped_bytes <= self.max_skipped_bytes {
+        if self.skipped_bytes <= MAX_SKIPPED_BYTES {
             self.skipped.push(skipped);
         }
     }
@@ -58,19 +77,16 @@ impl FeedState {
 }
 
 impl ChangeFeed {
-    /// Creates a feed that keeps up to `max_skipped_bytes` of the versions that it skips.
-    pub(crate) fn new(cache: &Cache, max_skipped_bytes: usize) -> Result<Self> {
+    pub(crate) fn new(cache: &Cache, kept: KeptVersions) -> Result<Self> {
         let slot = cache.update(|state| {
-            let put = |kv: &KeyValue| {
-                (kv.key().to_vec(), CacheChange::Put { kv: kv.clone(), prev: None })
-            };
+            let put = |kv: &KeyValue| (kv.key().to_vec(), repetition(kv));
             let differences = Differences { by_key: state.kvs().map(put).collect() };
             state.feeds.insert(FeedState {
                 differences,
                 last_key: Vec::new(),
                 skipped: Vec::new(),
                 skipped_bytes: 0,
-                max_skipped_bytes,
+                kept,
             })
         })?;
         Ok(Self { cache: cache.clone(), slot, waker: WakerSlot::new(&cache.shared.wakers) })
@@ -98,12 +114,11 @@ impl ChangeFeed {
         (state.feeds[self.slot].differences.take_all(), state.unreadable_keys())
     }
 
-    /// Takes the skipped versions. Returns `None` if they were too many to keep.
-    pub(crate) fn take_skipped(&self) -> Option<Vec<KeyValue>> {
+    /// Takes the skipped versions that the feed has kept. Also returns whether it has kept all.
+    pub(crate) fn take_skipped(&self) -> (Vec<KeyValue>, bool) {
         let mut state = self.cache.shared.state.lock();
         let feed = &mut state.feeds[self.slot];
-        let skipped = mem::take(&mut feed.skipped);
-        (mem::take(&mut feed.skipped_bytes) <= feed.max_skipped_bytes).then_some(skipped)
+        (mem::take(&mut feed.skipped), mem::take(&mut feed.skipped_bytes) <= MAX_SKIPPED_BYTES)
     }
 
     /// Returns the current version of a key. The next change of that key starts from this version.
@@ -120,8 +135,7 @@ impl ChangeFeed {
         let mut state = self.cache.shared.state.lock();
         let mut differences = mem::take(&mut state.feeds[self.slot].differences);
         for kv in state.kvs() {
-            let put = || CacheChange::Put { kv: kv.clone(), prev: Some(kv.clone()) };
-            differences.by_key.entry(kv.key().to_vec()).or_insert_with(put);
+            differences.by_key.entry(kv.key().to_vec()).or_insert_with(|| repetition(kv));
         }
         state.feeds[self.slot].differences = differences;
     }
@@ -133,4 +147,9 @@ impl Drop for ChangeFeed {
         let state = self.cache.shared.state.lock().feeds.remove(self.slot);
         drop(state);
     }
+}
+
+/// Returns a put that changes nothing. Unlike a creation, it does not cancel out with a deletion.
+fn repetition(kv: &KeyValue) -> CacheChange {
+    CacheChange::Put { kv: kv.clone(), prev: Some(kv.clone()) }
 }

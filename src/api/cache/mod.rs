@@ -41,7 +41,7 @@ use std::task::Waker;
 
 use self::callbacks::CacheCallback;
 #[cfg(feature = "serde")]
-pub(crate) use self::feed::ChangeFeed;
+pub(crate) use self::feed::{ChangeFeed, KeptVersions};
 pub(super) use self::open::CacheCall;
 #[cfg(feature = "serde")]
 pub(super) use self::state::CacheEntry;

@@ -71,10 +71,15 @@ impl AttemptState {
         }
     }
 
-    fn into_command(self, revision: Revision, isolation: Isolation) -> TxnCommand {
+    fn into_command(
+        self,
+        revision: Revision,
+        isolation: Isolation,
+        max_conditions: usize,
+    ) -> TxnCommand {
         let compares = match isolation {
             Isolation::ReadCommitted => Vec::new(),
-            _ => self.reads.into_conditions(revision, self.writes.keys()),
+            _ => self.reads.into_conditions(revision, self.writes.keys(), max_conditions),
         };
         let success = self.writes.into_iter().map(|(key, write)| write.into_command(key));
         let success = success.chain(self.enqueues).collect();
@@ -158,16 +163,26 @@ impl Transaction {
     }
 
     /// Returns the revision for a read, or 0 if the read chooses the newest one.
-    pub(super) fn read_revision(&self) -> Revision {
+    fn read_revision(&self) -> Revision {
         self.revision.get().copied().unwrap_or_default()
     }
 
-    /// Returns whether a read that has asked for the revision `at` shows the state of the attempt.
+    /// Runs `read` at the revision of the attempt.
     ///
-    /// `newest` is the revision in its response. If first reads run concurrently, the first
-    /// response chooses the state, and a read of another state must be repeated.
-    pub(super) fn accepts_read(&self, at: Revision, newest: Revision) -> bool {
-        at.get() > 0 || *self.revision.get_or_init(|| newest) == newest
+    /// `read` receives that revision, or 0. It returns the revision of its response, and a result.
+    /// If first reads run concurrently, the first response chooses the state, and the reads of
+    /// other states are repeated.
+    pub(super) async fn read_at_revision<T, R: Future<Output = Result<(Revision, T)>>>(
+        &self,
+        read: impl Fn(Revision) -> R,
+    ) -> Result<T> {
+        loop {
+            let at = self.read_revision();
+            let (newest, result) = read(at).await?;
+            if at.get() > 0 || *self.revision.get_or_init(|| newest) == newest {
+                return Ok(result);
+            }
+        }
     }
 
     /// Returns the result of a read for the caller's closure, and keeps the first error.
@@ -180,20 +195,18 @@ impl Transaction {
 
     /// Reads keys in one request. Like them, the results have the prefix of the scope.
     async fn read_keys(&self, keys: &[Bytes], keys_only: bool) -> Result<Vec<Option<KeyValue>>> {
-        let response = loop {
-            let at = self.revision.get().copied();
-            let success = keys.iter().map(|key| {
-                OpCommand::Range(Query { at, keys_only, ..Query::new(KeyRange::key(key.clone())) })
-            });
-            let txn = TxnCommand { success: success.collect(), ..TxnCommand::default() };
+        let read = |at: Revision| async move {
+            let at = Some(at).filter(|at| at.get() > 0);
+            let query = |key| Query { at, keys_only, ..Query::new(KeyRange::key(key)) };
+            let success = keys.iter().cloned().map(query).map(OpCommand::Range).collect();
+            let txn = TxnCommand { success, ..TxnCommand::default() };
             let freshness = Freshness { serializable: true, ..Freshness::default() };
-            let store = self.store.unfenced();
-            let mut request = TxnRequest::new(&store, Ok(txn), freshness, self.timeout);
+            let mut request =
+                TxnRequest::new(&self.store.unfenced(), Ok(txn), freshness, self.timeout);
             let response = poll_fn(|context| request.poll(context)).await?;
-            if self.accepts_read(at.unwrap_or_default(), response.revision) {
-                break response;
-            }
+            Ok((response.revision, response))
         };
+        let response = self.read_at_revision(read).await?;
         if response.responses.len() != keys.len() {
             return Err(mismatch_error());
         }
@@ -236,9 +249,12 @@ impl Transaction {
 
     /// Returns the revision of the reads and the transaction to commit, or `None` if that revision
     /// was compacted.
+    ///
+    /// After a conflict, the call queues for the keys of its ranges too, if they are few enough.
     pub(super) async fn into_txn(
         mut self,
         isolation: Isolation,
+        has_conflicted: bool,
     ) -> Result<Option<(Revision, TxnCommand)>> {
         let reads = match self.state.get_mut().failed_read.take() {
             Some(error) => Err(error),
@@ -248,7 +264,10 @@ impl Transaction {
         match reads {
             Ok(()) => {
                 let revision = self.revision();
-                Ok(Some((revision, self.state.into_inner().into_command(revision, isolation))))
+                let max_ops = self.store.backend_limits().max_txn_ops;
+                let max_conditions = if has_conflicted { max_ops } else { 0 };
+                let txn = self.state.into_inner().into_command(revision, isolation, max_conditions);
+                Ok(Some((revision, txn)))
             }
             Err(error) if error.is_compacted() => Ok(None),
             Err(error) => Err(error),

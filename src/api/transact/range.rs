@@ -27,7 +27,8 @@ use crate::error::Result;
 ///
 /// # Errors
 ///
-/// The errors of [`RangeRead`](crate::kv::RangeRead).
+/// The errors of [`RangeRead`](crate::kv::RangeRead). A client reads a range in chunks if it is too
+/// large for one response.
 ///
 /// ```
 /// # futures_executor::block_on(async {

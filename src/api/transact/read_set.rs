@@ -82,11 +82,13 @@ impl ReadSet {
 
     /// Returns the conditions for reads at `revision`.
     ///
-    /// A listed key that is `written` has its own condition, because calls queue only for keys.
+    /// Calls queue only for keys with their own conditions. So a listed key has one if it is
+    /// `written`, and all have one if that makes at most `max_conditions`.
     pub(super) fn into_conditions<'k>(
         mut self,
         revision: Revision,
         written: impl Iterator<Item = &'k Bytes>,
+        max_conditions: usize,
     ) -> Vec<CompareCondition> {
         let mut conditions = Vec::new();
         let ranges = [
@@ -97,7 +99,8 @@ impl ReadSet {
             let condition = |range| self.range_condition(range, reserved, revision);
             conditions.extend(ranges.ranges().map(condition));
         }
-        if self.format >= Format::SECOND {
+        let all = conditions.len() + self.keys.len() + self.listed.len();
+        if self.format >= Format::SECOND && all > max_conditions {
             self.keys.extend(written.filter_map(|key| self.listed.remove_entry(key)));
         } else {
             self.keys.append(&mut self.listed);

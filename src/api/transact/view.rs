@@ -8,7 +8,6 @@ use super::Transaction;
 use super::attempt::BufferedWrite;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
-use crate::api::response::RangeResponse;
 use crate::api::txn::check_handle;
 #[cfg(feature = "serde")]
 use crate::api::write_back::Merge;
@@ -70,7 +69,8 @@ impl<'t> TransactionView<'t> {
         let writes = self.merged_writes(is_selected).await?;
         // Each buffered write can hide one stored key.
         let stored_limit = if limit == 0 { 0 } else { limit.saturating_add(writes.len()) };
-        let stored = self.read_range(range, stored_limit).await?.kvs;
+        let read = self.tx.read_at_revision(|at| self.read_range(&range, stored_limit, at));
+        let stored = self.tx.note_failure(read.await)?;
 
         let full_keys = stored.iter().map(|kv| Bytes::copy_from_slice(kv.record().key()));
         let full_keys = Vec::from_iter(full_keys);
@@ -171,37 +171,51 @@ impl<'t> TransactionView<'t> {
     }
 
     async fn request_key(self, full_key: &Bytes) -> Result<Option<KeyValue>> {
-        loop {
-            let at = self.tx.read_revision();
+        let read = |at| async move {
             let get = self.store.get(self.store.scope().strip_key(full_key));
-            let response = self.read(get.at(at).serializable()).await?;
-            if self.tx.accepts_read(at, response.header.revision) {
-                if self.store.has_remote_reads() {
-                    self.tx.state.lock().fetched.insert(full_key, response.kv.as_ref());
-                }
-                return Ok(response.kv);
-            }
+            let response = self.with_timeout(get.at(at).serializable()).await?;
+            Ok((response.header.revision, response.kv))
+        };
+        let kv = self.tx.note_failure(self.tx.read_at_revision(read).await)?;
+        if self.store.has_remote_reads() {
+            self.tx.state.lock().fetched.insert(full_key, kv.as_ref());
         }
+        Ok(kv)
     }
 
-    async fn read_range(self, range: KeyRange, limit: usize) -> Result<RangeResponse> {
-        loop {
-            let at = self.tx.read_revision();
-            let read = self.store.range(range.clone()).limit(limit).at(at).serializable();
-            let read = if self.tx.skips_reserved { read } else { read.include_reserved() };
-            let response = self.read(read).await?;
-            if self.tx.accepts_read(at, response.header.revision) {
-                return Ok(response);
-            }
+    /// Reads up to `limit` keys at the revision `at`. Also returns the revision of the response.
+    async fn read_range(
+        self,
+        range: &KeyRange,
+        limit: usize,
+        at: Revision,
+    ) -> Result<(Revision, Vec<KeyValue>)> {
+        let read = self.store.range(range.clone()).limit(limit).at(at).serializable();
+        let read = if self.tx.skips_reserved { read } else { read.include_reserved() };
+        match self.with_timeout(read).await {
+            Ok(response) => return Ok((response.header.revision, response.kvs)),
+            // One response to a client has a limit.
+            Err(error) if error.kind() == ErrorKind::TooLarge && self.store.has_remote_reads() => {}
+            Err(error) => return Err(error),
         }
+        let read = self.store.chunks(range.clone()).at(at).serializable();
+        let read = if self.tx.skips_reserved { read } else { read.include_reserved() };
+        let mut chunks = self.with_timeout(read).await?;
+        let limit = if limit == 0 { usize::MAX } else { limit };
+        let mut kvs = Vec::new();
+        while kvs.len() < limit
+            && let Some(chunk) = chunks.next().await
+        {
+            kvs.extend(chunk?.into_iter().take(limit - kvs.len()));
+        }
+        Ok((chunks.revision(), kvs))
     }
 
-    async fn read<R: BuiltRequest>(self, request: R) -> Result<R::Response> {
-        let request = match self.tx.timeout {
+    fn with_timeout<R: BuiltRequest>(self, request: R) -> R {
+        match self.tx.timeout {
             Some(timeout) => request.with_timeout(timeout),
             None => request,
-        };
-        self.tx.note_failure(request.await)
+        }
     }
 
     /// Returns the full form of a key, unless this view may not read it.

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use super::{Codec, Json, Typed, TypedCache, TypedStore, decode_kv};
 use crate::api::cache::CacheEntry;
 use crate::api::call::{Call, yield_now};
-use crate::api::{CacheChange, ChangeFeed};
+use crate::api::{CacheChange, ChangeFeed, KeptVersions};
 use crate::base::application_code::contain_panic;
 use crate::base::escaped::Escaped;
 use crate::base::log_limit::LogLimit;
@@ -110,7 +110,7 @@ impl<T: 'static, C: Codec<T>> TypedCache<T, C> {
             let shared = IndexShared {
                 records: cache.records.clone(),
                 terms_of: Box::new(move |value| terms_of(value).into_iter().collect()),
-                feed: ChangeFeed::new(&cache, 0)?,
+                feed: ChangeFeed::new(&cache, KeptVersions::None)?,
                 entries: Mutex::new(IndexEntries {
                     by_term: BTreeMap::new(),
                     by_record: BTreeMap::new(),

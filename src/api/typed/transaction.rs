@@ -60,8 +60,9 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// A call on the handle itself is never part of a transaction, even inside its function.
     ///
     /// The methods of the view fail with [`is_invalid`](crate::Error::is_invalid) if this handle
-    /// belongs to another node or client than `tx`, or has a fence that `tx` lacks. The handle that
-    /// has started `tx` must have access to the keys too.
+    /// belongs to another node or client than `tx`, or has a fence that `tx` lacks. The commit
+    /// has the access of the handle that has started `tx`, so that handle must be allowed to check
+    /// and to write the keys too.
     ///
     /// ```
     /// # futures_executor::block_on(async {

@@ -51,7 +51,9 @@ const DEFAULT_BACKOFF: Backoff =
 /// - Calls for one key never overlap. All changes during a call cause one further call.
 /// - The function always receives the last state of a key, also after a compaction. It may not
 ///   receive the states before that.
-/// - A key that was deleted before the controller started causes no call, unless it is woken.
+/// - A key that was deleted before the controller started causes no call, unless it is woken. A
+///   key that is created and deleted again can also go unnoticed, if the controller lags by a
+///   compaction or by more than 4 MiB of such keys.
 /// - The function's own writes are changes too. So it must write only if something is wrong, as
 ///   [`update`](crate::typed::TypedStore::update) does.
 /// - The cache of a [client](crate::client) lags by a round trip, so a call may not see the write

@@ -22,7 +22,8 @@ use super::{ControllerOptions, KeysToWake};
 use crate::api::call::CallContext;
 use crate::api::retry::{Retry, pause};
 use crate::api::{
-    Cache, CacheChange, ChangeFeed, Codec, KeyValue, Store, TypedStore, run_fenced, run_unless,
+    Cache, CacheChange, ChangeFeed, Codec, KeptVersions, KeyValue, Store, TypedStore, run_fenced,
+    run_unless,
 };
 use crate::base::role_records::RoleRecord;
 use crate::base::sync::Mutex;
@@ -30,11 +31,8 @@ use crate::base::time::Instant;
 use crate::coordination::role::{EndOnDrop, panic_failure};
 use crate::error::Result;
 
-/// How many calls, timers and changes of each watched cache one poll handles. Other tasks run then.
+/// About how many calls, timers and wake-ups of each cache one poll handles. Other tasks run then.
 const STEP_ITEMS: usize = 256;
-
-/// The size of the replaced versions that the feed of a watched cache keeps.
-const MAX_SKIPPED_BYTES: usize = 4 << 20;
 
 /// The parts of a controller that do not depend on the type of its records.
 pub(super) struct Setup {
@@ -127,9 +125,9 @@ impl Dispatcher {
             }
             retry.reset();
 
-            let follow = |(cache, keys)| Ok((ChangeFeed::new(&cache, MAX_SKIPPED_BYTES)?, keys));
+            let follow = |(cache, keys)| Ok((ChangeFeed::new(&cache, KeptVersions::All)?, keys));
             let watched = watched.into_iter().map(follow).collect::<Result<_>>()?;
-            let changes = ChangeFeed::new(&setup.cache, 0)?;
+            let changes = ChangeFeed::new(&setup.cache, KeptVersions::VanishedKeys)?;
             setup.record.on_gained();
             Ok(Self {
                 store: store.clone(),
@@ -148,6 +146,13 @@ impl Dispatcher {
     /// Follows the caches and the timers. Returns whether it has left some of their events.
     fn poll_events(&mut self, context: &mut Context<'_>) -> Result<bool> {
         self.changes.follow(context.waker())?;
+        if self.queue.has_room() {
+            // A call may have created such a key, or have seen it in the cache.
+            let (vanished, _) = self.changes.take_skipped();
+            for kv in vanished {
+                self.queue.wake(Bytes::copy_from_slice(kv.key()));
+            }
+        }
         let mut has_more = false;
         for index in 0..self.watched.len() {
             self.watched[index].0.follow(context.waker())?;
@@ -161,19 +166,24 @@ impl Dispatcher {
     /// Wakes the keys for some changes of a watched cache. Returns whether it may have more.
     fn wake_from(&mut self, index: usize) -> Result<bool> {
         let (feed, keys_to_wake) = &mut self.watched[index];
-        let changes = feed.take(STEP_ITEMS);
-        let has_more = changes.len() == STEP_ITEMS;
         // A call may have seen a skipped version in the cache, and now depends on it.
-        let skipped = feed.take_skipped();
-        let mut wakes_all = skipped.is_none();
+        let (mut versions, has_all_versions) = feed.take_skipped();
+        let mut wakes_all = !has_all_versions;
         let mut failure = None;
-        for kv in changes.into_iter().flat_map(versions).chain(skipped.into_iter().flatten()) {
+        let mut items = 0;
+        loop {
+            if versions.is_empty() && items < STEP_ITEMS {
+                versions.extend(feed.take(1).into_iter().flat_map(versions_of));
+            }
+            let Some(kv) = versions.pop() else { break };
+            items += 1;
             let keys = match catch_unwind(AssertUnwindSafe(|| keys_to_wake(&kv))) {
                 Ok(keys) => keys.map_err(|error| error.to_string()),
                 Err(panic) => Err(panic_failure(&*panic)),
             };
             match keys {
                 Ok(keys) => {
+                    items += keys.len();
                     // The cache can say nothing about a key outside its range.
                     let cache = self.changes.cache();
                     for key in keys.into_iter().filter(|key| cache.check_key(key).is_ok()) {
@@ -193,7 +203,7 @@ impl Dispatcher {
         if let Some(failure) = failure {
             self.report(&failure)?;
         }
-        Ok(has_more)
+        Ok(items >= STEP_ITEMS)
     }
 
     /// Wakes some keys whose time has come, and sets the timer. Returns whether more are due.
@@ -278,9 +288,9 @@ impl Drop for Dispatcher {
 }
 
 /// Returns the versions before and after a change.
-fn versions(change: CacheChange) -> impl Iterator<Item = KeyValue> {
+fn versions_of(change: CacheChange) -> impl Iterator<Item = KeyValue> {
     let versions = match change {
-        CacheChange::Put { kv, prev } => [prev, Some(kv)],
+        CacheChange::Put { kv, prev } => [prev.filter(|prev| *prev != kv), Some(kv)],
         CacheChange::Delete { prev, .. } => [Some(prev), None],
     };
     versions.into_iter().flatten()

@@ -57,7 +57,8 @@ pub(super) struct Decision {
     /// range. The condition holds for all keys up to and including this key.
     last_key: Option<Box<[u8]>>,
     /// The number of keys up to `last_key` that a [`CompareTarget::Listing`] has counted.
-    listed_keys: u64,
+    /// [`MAX_TXN_KEYS`] keeps it from overflowing.
+    listed_keys: u32,
     /// The cost of all steps so far.
     cost: usize,
     /// Whether a condition examines all keys even if the first one decides it, as in format 1.
@@ -174,7 +175,7 @@ impl Decision {
             *step.budget = step.budget.saturating_sub(cost);
             if self.last_key.is_none() {
                 let keys = std::mem::take(&mut self.listed_keys);
-                let is_same = !has_newer_key && keys == listed.keys;
+                let is_same = !has_newer_key && u64::from(keys) == listed.keys;
                 return Ok(Some(if is_same { Ordering::Equal } else { Ordering::Greater }));
             }
         }

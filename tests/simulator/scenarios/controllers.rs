@@ -92,7 +92,7 @@ impl Bed {
     }
 }
 
-fn put(scenario: &Scenario, key: &str, value: impl ToString) {
+fn put(scenario: &Scenario, key: &str, value: impl std::fmt::Display) {
     scenario.wait(scenario.store(&scenario.leader).put(key, value.to_string())).unwrap();
 }
 
@@ -169,6 +169,7 @@ fn the_last_state_of_each_key_arrives_through_outages_and_compactions() {
         scenario.run(SECOND * 20);
         let last =
             BTreeMap::from_iter(bed.take_calls().into_iter().map(|call| (call.key, call.value)));
+        assert!((0..6).all(|key| last.contains_key(&key.to_string())), "seed {seed}");
         let seen =
             BTreeMap::from_iter(last.into_iter().filter_map(|(key, value)| Some((key, value?))));
         assert_eq!(seen, expected, "seed {seed}");
@@ -384,5 +385,44 @@ fn wrong_options_end_a_controller() {
     ];
     for controller in controllers {
         assert!(scenario.wait(controller).unwrap_err().is_invalid());
+    }
+}
+
+/// REC-120. An earlier leader may have made something for the key, which must now be removed.
+#[test]
+fn a_key_that_is_deleted_before_its_first_call_still_has_a_call() {
+    let scenario = Scenario::of(builder(7));
+    let bed = Bed::new(&scenario, Host::Follower, 3);
+    let own = bed.clone();
+    let controller =
+        bed.cache.reconcile(&bed.store, async move |object| own.call(&object, SECOND).await);
+    scenario.start(controller.concurrency(1));
+    delete(&scenario, "n/2");
+    scenario.run(SECOND * 5);
+    let calls = Vec::from_iter(bed.take_calls().into_iter().map(|call| call.value));
+    assert_eq!(calls, [Some(0), Some(0), None]);
+}
+
+/// REC-120. The function creates a missing key again, and another writer deletes it meanwhile.
+#[test]
+fn a_key_that_comes_and_goes_while_all_slots_are_busy_has_another_call() {
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let bed = Bed::new(&scenario, host, 1);
+        let own = bed.clone();
+        let controller = bed.cache.reconcile(&bed.store, async move |object| {
+            if object.value().is_none() {
+                object.store().put(object.key(), 1).await?;
+            }
+            own.call(&object, SECOND).await
+        });
+        scenario.start(controller.concurrency(1));
+        scenario.run(SECOND * 2);
+        for _ in 0..2 {
+            delete(&scenario, "n/0");
+            scenario.run(MS * 300);
+        }
+        scenario.run(SECOND * 5);
+        assert_eq!(bed.cache.get("0").unwrap().map(|number| number.value), Some(1), "{host:?}");
     }
 }

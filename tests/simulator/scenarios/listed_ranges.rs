@@ -75,3 +75,27 @@ fn concurrent_first_reads_see_one_state() {
         scenario.wait(read).unwrap();
     }
 }
+
+/// TXN-32, TXN-25
+#[test]
+fn a_slow_reader_of_a_small_range_gets_its_turn_among_busy_writers() {
+    let scenario = Scenario::of(builder(7));
+    let stores = HOSTS.map(|host| host.store(&scenario));
+    for (store, account) in stores.iter().zip(["accounts/a", "accounts/b", "accounts/c"]) {
+        let accounts = store.typed::<u32>();
+        scenario.wait(accounts.put(account, 0)).unwrap();
+        let clock = scenario.cluster.clock();
+        scenario.start(async move {
+            while clock.now() < Duration::from_secs(6) {
+                accounts.update(account, |balance| *balance += 1).await.unwrap();
+            }
+        });
+    }
+    let clock = scenario.cluster.clock();
+    let count = stores[1].transact(async move |tx| {
+        let accounts = tx.range(KeyRange::prefix("accounts/")).await?;
+        clock.sleep(Duration::from_millis(50)).await;
+        tx.put("count", accounts.len().to_string())
+    });
+    scenario.wait(count.max_attempts(5)).unwrap();
+}

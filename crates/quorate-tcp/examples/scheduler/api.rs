@@ -78,6 +78,7 @@ pub async fn remove_worker(app: App, Path(name): Path<String>) -> Response {
     app.workers.store().delete(name).await.map(drop).map_err(status)
 }
 
+#[expect(clippy::needless_pass_by_value, reason = "`map_err` passes the error")]
 fn status(error: quorate::Error) -> StatusCode {
     tracing::warn!(%error, "a request has failed");
     match error {

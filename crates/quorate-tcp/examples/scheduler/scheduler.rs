@@ -55,15 +55,17 @@ impl Scheduler {
         let Some(seen) = object.value().filter(|task| task.state != TaskState::Done) else {
             return Ok(());
         };
-        let worker = match &seen.worker {
-            Some(worker) if self.workers.get(worker)?.is_some() => return Ok(()),
-            _ => self.least_busy_worker()?,
-        };
+        let exists = |name: &String| matches!(self.workers.get(name), Ok(Some(_)));
+        let worker = seen.worker.clone().filter(exists);
+        let worker = if worker.is_some() { worker } else { self.least_busy_worker()? };
+        let state = if worker.is_some() { TaskState::Assigned } else { TaskState::Pending };
+        if seen.state == state && seen.worker == worker {
+            return Ok(());
+        }
         let update = object.store().update(object.key(), |task| {
             // The task can have ended since the cache has seen it.
             if task.state != TaskState::Done {
-                task.state =
-                    if worker.is_some() { TaskState::Assigned } else { TaskState::Pending };
+                task.state = state;
                 task.worker = worker;
             }
         });

@@ -15,8 +15,8 @@ use crate::scheduler::{Scheduler, TaskState, Worker};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn add_task(scheduler: &Scheduler, id: &str) -> anyhow::Result<()> {
-    let task = serde_json::from_value(json!({"id": id, "command": "backup"}))?;
+async fn add_task(scheduler: &Scheduler, id: &str, worker: &str) -> anyhow::Result<()> {
+    let task = serde_json::from_value(json!({"id": id, "command": "backup", "worker": worker}))?;
     assert_eq!(api::add_task(State(scheduler.clone()), Json(task)).await, Ok(()));
     Ok(())
 }
@@ -66,11 +66,12 @@ async fn tasks_follow_the_workers_that_join_and_leave() -> anyhow::Result<()> {
 
     let requests = async {
         other.tasks.store().store().put("broken", "not a task").await?;
-        for id in ["1", "2", "3"] {
-            add_task(&other, id).await?;
+        other.workers.store().store().put("broken", "not a worker").await?;
+        for (id, worker) in [("1", "ada"), ("2", ""), ("3", "broken")] {
+            add_task(&other, id, worker).await?;
         }
         add_worker(&other, "ada").await;
-        wait_until(&other, || Ok(other.by_worker.count("ada")? == 3)).await?;
+        wait_until(&other, || Ok(other.by_state.count(&TaskState::Assigned)? == 3)).await?;
         assert_eq!(api::finish_task(State(other.clone()), Path("1".into())).await, Ok(()));
         let missing = api::finish_task(State(other.clone()), Path("9".into())).await;
         assert_eq!(missing, Err(StatusCode::NOT_FOUND));

@@ -40,7 +40,7 @@ const OVERVIEW_LIFETIME: Duration = Duration::from_secs(1);
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
                               connect-src 'self'; frame-ancestors 'none'; base-uri 'none'";
 
-/// Returns the routes `/live` and `/ready`, for a server of your own.
+/// Returns the routes `/live`, `/ready` and `/ready/member`, for a server of your own.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node, own: axum::Router) {
@@ -52,15 +52,18 @@ pub fn probes<S: Clone + Send + Sync + 'static>(node: &Node) -> Router<S> {
 }
 
 /// Like [`probes`], but `/ready` also fails while `obstacle` returns a body for it.
+///
+/// `/ready/member` ignores `obstacle`, so that a rollback can tell whether the member works.
 pub(crate) fn probes_with<S: Clone + Send + Sync + 'static>(
     node: &Node,
     obstacle: impl Fn() -> Option<String> + Clone + Send + Sync + 'static,
 ) -> Router<S> {
-    let ready = get(async move |monitor: State<Monitor>| match obstacle() {
+    let ready_unless_held = get(async move |monitor: State<Monitor>| match obstacle() {
         Some(text) => unavailable(text),
         None => ready(monitor).await.into_response(),
     });
-    Router::new().route("/live", get(live)).route("/ready", ready).with_state(node.monitor())
+    let routes = Router::new().route("/live", get(live)).route("/ready", ready_unless_held);
+    routes.route("/ready/member", get(ready)).with_state(node.monitor())
 }
 
 /// Returns the routes of the dashboard and of its JSON, for a server of your own.

@@ -293,6 +293,7 @@ async fn a_replica_is_ready_only_in_run_and_without_a_hold() {
     let replica = Replica::open(read(&variables).unwrap()).await.unwrap();
     let first = replica.hold_readiness("migrating");
 
+    check(replica.http_listener().probes_addr(), "/ready/member", 503);
     // The cluster forms, and serves calls.
     replica.node().bootstrap().await.unwrap();
     replica.node().wait_ready(TIMEOUT).await.unwrap();
@@ -300,6 +301,7 @@ async fn a_replica_is_ready_only_in_run_and_without_a_hold() {
     check(replica.http_listener().probes_addr(), "/live", 200);
     let before_run = "not ready: the application has not called `run`\nnot ready: migrating\n";
     assert_eq!(ready_body(&replica, 503), before_run);
+    check(replica.http_listener().probes_addr(), "/ready/member", 200);
 
     let probe = Task::new(async {
         let second = replica.hold_readiness("warming up");

@@ -260,14 +260,8 @@ fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
     let error = client.range(..).wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
     assert_says(&error, "read the range in chunks");
-    let ignoring = client.transact(async |tx| {
-        let keys = tx.range(..).await.unwrap_or_default().len();
-        tx.put("count", keys.to_string())
-    });
-    assert!(
-        ignoring.wait().unwrap_err().kind() == ErrorKind::TooLarge
-            && value(&client, "count").is_none()
-    );
+    let listed = client.transact(async |tx| Ok(tx.range(..).await?.len()));
+    assert_eq!(listed.wait().unwrap().value, KEYS);
 
     let chunks = client.chunks(..).chunk_bytes(usize::MAX).wait().unwrap();
     assert_eq!(chunks.into_iter().map(|chunk| chunk.unwrap().len()).sum::<usize>(), KEYS);
@@ -279,6 +273,18 @@ fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
     assert_eq!(error.outcome(), WriteOutcome::Unknown);
     assert_says(&error, "was applied");
     assert_eq!(next_batch(&mut watcher).events().len(), KEYS);
+}
+
+#[test]
+fn a_transaction_that_ignores_a_failed_read_does_not_commit() {
+    let cluster = open(1);
+    let client = cluster.connect(&[0], "worker", Access::none().write(KeyRange::key("count")));
+    let ignoring = client.transact(async |tx| {
+        let keys = tx.range(..).await.unwrap_or_default().len();
+        tx.put("count", keys.to_string())
+    });
+    assert_eq!(ignoring.wait().unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert!(value(&cluster.store_at(0), "count").is_none());
 }
 
 #[test]

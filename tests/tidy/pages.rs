@@ -80,7 +80,7 @@ const MACHINE_PATHS: &[&str] = &[
 /// The families of rule ids, which are the letters before the number.
 const FAMILIES: &[&str] = &[
     "DM", "SEL", "KV", "TXN", "CMP", "HSH", "WAT", "LSE", "REC", "LIN", "MEM", "BST", "MNT", "SNP",
-    "ALM", "AUT", "CFG", "DUR", "ERR", "INV", "HLP", "JOB", "SCH",
+    "ALM", "AUT", "CFG", "DUR", "ERR", "INV", "HLP", "JOB", "SCH", "VER",
 ];
 
 fn is_page(path: &str) -> bool {

@@ -256,6 +256,8 @@ fn a_change_in_another_range_wakes_the_keys_of_all_its_versions() {
         .reconcile(&bed.store, async move |object| own.call(&object, Duration::ZERO).await);
     let controller = controller.watches(&links, |link| match link.value() {
         b"fail" => Err(Error::new(ErrorKind::Invalid, "no link")),
+        // The empty key is outside every range, so a large value wakes nothing.
+        [b'x', ..] => Ok([Vec::new()]),
         key => Ok([key.to_vec()]),
     });
     // The controller runs only here, so changes pile up between its steps.

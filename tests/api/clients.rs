@@ -260,8 +260,8 @@ fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
     let error = client.range(..).wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
     assert_says(&error, "read the range in chunks");
-    let listed = client.transact(async |tx| Ok(tx.range(..).await?.len()));
-    assert_eq!(listed.wait().unwrap().value, KEYS);
+    let listed = client.transact(async |tx| tx.range(..).await);
+    assert_eq!(listed.wait().unwrap().value.len(), KEYS);
 
     let chunks = client.chunks(..).chunk_bytes(usize::MAX).wait().unwrap();
     assert_eq!(chunks.into_iter().map(|chunk| chunk.unwrap().len()).sum::<usize>(), KEYS);

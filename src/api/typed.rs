@@ -98,6 +98,12 @@ pub trait Codec<T>: Send + Sync + 'static {
         Ok(Decoded { value: self.decode(bytes)?, is_partial: false })
     }
 
+    /// Returns whether two results of [`encode`](Self::encode) are the same value.
+    #[doc(hidden)]
+    fn is_same_value(&self, old: &[u8], new: &[u8]) -> bool {
+        old == new
+    }
+
     /// Returns the function that keeps what a partial read has left out.
     #[doc(hidden)]
     fn merge(&self) -> Option<Merge> {
@@ -145,12 +151,18 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
         Ok(Decoded { value, is_partial })
     }
 
-    fn merge(&self) -> Option<Merge> {
-        Some(|key, stored, new| {
-            let recode = |bytes: &[u8]| serde_json::to_string(&skips::parse::<T>(bytes)?.value);
-            merge_json(recode, key, stored, new)
-        })
+    fn is_same_value(&self, old: &[u8], new: &[u8]) -> bool {
+        merge::is_same_value(recode::<T>, old, new)
     }
+
+    fn merge(&self) -> Option<Merge> {
+        Some(|key, stored, new| merge_json(recode::<T>, key, stored, new))
+    }
+}
+
+/// Decodes a text with the type, and encodes the result.
+fn recode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<String> {
+    serde_json::to_string(&skips::parse::<T>(bytes)?.value)
 }
 
 fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> Result<Bytes> {

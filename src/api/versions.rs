@@ -7,6 +7,7 @@ use super::call::{BackgroundTask, Call, CallContext};
 use super::retry::{LoopMonitor, is_fatal, pause};
 use super::{OpenSession, Store};
 use crate::base::application_version::ApplicationVersion;
+use crate::base::escaped::Escaped;
 use crate::base::format::Format;
 use crate::base::time::timeouts;
 use crate::error::{Error, ErrorKind, Result};
@@ -70,10 +71,21 @@ impl Store {
 
 async fn wait_for_version(context: &CallContext, version: ApplicationVersion) -> Result<()> {
     let store = &context.store;
+    let mut logged = String::new();
     loop {
         match find_outdated(context, &version).await {
             Ok(outdated) if outdated.is_empty() => return Ok(()),
-            Ok(outdated) => context.note_obstacle(format!("{version}: {}", outdated.join(", "))),
+            Ok(outdated) => {
+                let outdated = outdated.join(", ");
+                context.note_obstacle(format!("{version}: {outdated}"));
+                if outdated != logged {
+                    tracing::info!(
+                        version = %Escaped(&version), outdated = %Escaped(&outdated),
+                        "waiting for a version of the application"
+                    );
+                    logged = outdated;
+                }
+            }
             Err(error) if is_fatal(error.kind()) => return Err(error),
             // The error of a timeout reports a lack of contact itself.
             Err(_) => {}

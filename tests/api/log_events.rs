@@ -44,9 +44,13 @@ pub(crate) fn has_warned(node: &Node, texts: &[&str]) -> bool {
 
 /// Returns the warnings of all nodes and clients that contain `text`.
 pub(crate) fn warnings_with(text: &str) -> Vec<String> {
+    events_with(Level::WARN, text)
+}
+
+/// Returns the events of one level from all nodes and clients that contain `text`.
+pub(crate) fn events_with(level: Level, text: &str) -> Vec<String> {
     let events = EVENTS.lock();
-    let found =
-        events.iter().filter(|(level, fields)| *level == Level::WARN && fields.contains(text));
+    let found = events.iter().filter(|event| event.0 == level && event.1.contains(text));
     found.map(|(_, fields)| fields.clone()).collect()
 }
 

@@ -1,6 +1,6 @@
 //! Typed handles in transactions and under fences, and the ranges that a transaction reads.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ test_both! {
     async:
     an_update_keeps_unknown_fields_and_the_lease,
     concurrent_updates_are_not_lost,
+    an_update_writes_a_new_order_of_a_list_but_not_of_a_set,
     an_update_without_a_change_takes_no_log_entry,
     a_fenced_handle_writes_nothing_after_the_resignation,
     views_of_several_scopes_share_one_transaction,
@@ -86,9 +87,27 @@ async fn an_update_without_a_change_takes_no_log_entry(via: Via) -> anyhow::Resu
     let before = applied();
     for _ in 0..100 {
         maps.update("m", |_| ()).await?;
+        maps.update("m", |map| *map = map.drain().collect()).await?;
     }
     assert!(applied() - before < 50, "only ticks and the like reach the log");
     assert_eq!(store.get("m").await?.kv.unwrap().version(), 1);
+    Ok(())
+}
+
+/// HLP-30
+async fn an_update_writes_a_new_order_of_a_list_but_not_of_a_set(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let pairs = store.typed::<(HashSet<u32>, Vec<u128>)>();
+    pairs.put("p", ((0..20).collect(), vec![u128::MAX, 1])).await?;
+    let version = async || anyhow::Ok(store.get("p").await?.kv.unwrap().version());
+
+    pairs.update("p", |(set, _)| *set = set.drain().collect()).await?;
+    assert_eq!(version().await?, 1);
+    pairs.update("p", |(_, list)| list.reverse()).await?;
+    assert_eq!(version().await?, 2);
+    // Both numbers are the same `f64`.
+    store.transact(async |tx| pairs.within(tx).update("p", |(_, list)| list[1] -= 1).await).await?;
+    assert_eq!(pairs.get("p").await?.unwrap().value.1, [1, u128::MAX - 1]);
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use quorate::{Access, Config, ErrorKind, KeyRange, LocalCluster, Result, Store};
 
 use super::administration::admin;
 use super::cluster::{ClusterChecks, TIMEOUT};
+use super::log_events;
 
 fn open(members: usize, version: &'static str) -> LocalCluster {
     LocalCluster::open_with(members, move |config| config.application_version(version))
@@ -230,4 +231,15 @@ fn an_operator_sees_the_versions_of_members_and_clients() -> Result<()> {
     let stored = InspectOptions::new().open(cluster.dir(0))?.status()?.state.unwrap();
     assert_eq!(stored.members[0].application_version.as_deref(), Some("2.0.0+a1b2"));
     Ok(())
+}
+
+/// VER-2
+#[test]
+fn a_closed_gate_logs_what_it_waits_for() {
+    log_events::record();
+    let cluster = open(1, "1.0.0");
+    let store = cluster.store_at(0);
+    assert_closed(&cluster, &store, "7.1.9", r#"7.1.9: member "m0" has 1.0.0"#);
+    let events = log_events::events_with(tracing::Level::INFO, "7.1.9");
+    assert!(events.iter().any(|event| event.contains("has 1.0.0")), "{events:?}");
 }

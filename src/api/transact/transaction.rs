@@ -183,7 +183,7 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// [`KeyNotFound`](ErrorKind::KeyNotFound) if the key does not exist, and the errors of
+    /// [`KeyNotFound`](crate::ErrorKind::KeyNotFound) if the key does not exist, and the errors of
     /// [`Get`](crate::kv::Get). The commit can fail like a put with
     /// [`ignore_lease`](crate::kv::Put::ignore_lease).
     ///

@@ -92,9 +92,14 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// key keeps its lease and its [unknown fields](Self#unknown-fields). If it does not exist,
     /// `change` does not run, and the value in the response is `None`.
     ///
-    /// If the value encodes to the same bytes before and after `change`, the call is only a
+    /// If the value has the same encoding before and after `change`, the call is only a
     /// linearizable read, and no watcher wakes. It then fails with [`Lost`](crate::ErrorKind::Lost)
-    /// only if this process already knows that the fence of the handle is lost.
+    /// only if this process already knows that the fence of the handle is lost. With [`Json`], a
+    /// new order of a map or a `HashSet` is no change, and neither is the default of a field that
+    /// is not stored. Write those with a put.
+    ///
+    /// To refuse a change with an error, or to return something else, use this handle
+    /// [`within`](Self::within) a transaction.
     ///
     /// # Errors
     ///
@@ -215,13 +220,23 @@ impl<'t, T, C: Codec<T>> TypedTransaction<'t, T, C> {
         self.view.delete(key.into_bytes())
     }
 
-    async fn update(self, key: Bytes, change: impl FnOnce(&mut T)) -> Result<Option<T>> {
+    /// Changes the value of a key, and returns the new value: see [`TypedStore::update`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get`](Self::get) and [`put`](Self::put).
+    pub async fn update(
+        &self,
+        key: impl IntoBytes,
+        change: impl FnOnce(&mut T),
+    ) -> Result<Option<T>> {
+        let key = key.into_bytes();
         let Some(mut value) = self.get(&key).await? else { return Ok(None) };
         // The stored bytes are no basis, because equal values can have different bytes.
         let before = self.codec.encode(&value).ok();
         change(&mut value);
         let after = encode(self.codec, &value)?;
-        if before.is_none_or(|before| before != after) {
+        if before.is_none_or(|before| !self.codec.is_same_value(&before, &after)) {
             self.put_encoded_keeping_lease(key, after).await?;
         }
         Ok(Some(value))

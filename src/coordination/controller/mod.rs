@@ -55,7 +55,8 @@ const DEFAULT_BACKOFF: Backoff =
 ///   key that is created and deleted again can also go unnoticed, if the controller lags by a
 ///   compaction or by more than 4 MiB of such keys.
 /// - The function's own writes are changes too. So it must write only if something is wrong, as
-///   [`update`](crate::typed::TypedStore::update) does.
+///   [`update`](crate::typed::TypedStore::update) does. A function that succeeds, and writes a
+///   counter or the time in each call, never rests.
 /// - The cache of a [client](crate::client) lags by a round trip, so a call may not see the write
 ///   of the previous call yet. Another call follows when that write arrives.
 ///
@@ -191,6 +192,9 @@ impl<F: Future<Output = Result<()>>> Controller<F> {
     ///
     /// The delay starts at `first`, and doubles with each further failure of that key up to `max`.
     /// The defaults are 100 ms and one minute. `first` must be above zero, and at most `max`.
+    ///
+    /// A change of the key ends the delay, unless it arrives during the failed call or within
+    /// `first` after it. So a function can record its failure in the key.
     pub fn backoff(self, first: Duration, max: Duration) -> Self {
         self.options.lock().backoff = Backoff { first, max };
         self

@@ -12,6 +12,7 @@ use crate::api::{Codec, Json, KeyValue, Typed, TypedStore};
 use crate::base::sync::Mutex;
 use crate::coordination::role::Contained;
 use crate::error::Result;
+use crate::mvcc::decode_text;
 
 /// A key that a [`Controller`](super::Controller) reconciles, as its cache has it at the call.
 ///
@@ -37,6 +38,15 @@ impl<T, C> Object<T, C> {
     /// Returns the key, without the prefix of the scope.
     pub fn key(&self) -> &[u8] {
         &self.key
+    }
+
+    /// Returns the key as text.
+    ///
+    /// # Errors
+    ///
+    /// [`Undecodable`](crate::ErrorKind::Undecodable) if the key is not valid UTF-8.
+    pub fn key_str(&self) -> Result<&str> {
+        decode_text(&self.key, format_args!("the key \"{}\"", self.key.escape_ascii()))
     }
 
     /// Returns the value, or `None` if the key does not exist.

@@ -44,6 +44,9 @@ struct KeyEntry {
     phase: KeyPhase,
     /// The delay after the last call, or zero if that call has not failed.
     backoff: Duration,
+    /// The end of the last failed call, plus the first backoff. A change that arrives earlier can
+    /// be that call's own write, such as a count of its attempts, and does not end the backoff.
+    ignores_changes_until: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,8 +72,9 @@ impl WorkQueue {
     }
 
     /// Makes a key due, or requests another call if it is running.
-    pub(super) fn wake(&mut self, key: Bytes) {
+    pub(super) fn wake(&mut self, now: Instant, key: Bytes) {
         match self.phase(&key) {
+            _ if self.ignores_changes(now, &key) => {}
             Some(KeyPhase::Due(_)) => {}
             Some(KeyPhase::Running | KeyPhase::RunningOutdated) => {
                 self.set_phase(key, KeyPhase::RunningOutdated);
@@ -79,8 +83,11 @@ impl WorkQueue {
         }
     }
 
-    /// Records the start of a call. If the key is running already, wakes it and returns false.
-    pub(super) fn try_start(&mut self, key: &Bytes) -> bool {
+    /// Records the start of a call. Returns false if that call must follow later.
+    pub(super) fn try_start(&mut self, now: Instant, key: &Bytes) -> bool {
+        if self.ignores_changes(now, key) {
+            return false;
+        }
         let is_running =
             matches!(self.phase(key), Some(KeyPhase::Running | KeyPhase::RunningOutdated));
         let phase = if is_running { KeyPhase::RunningOutdated } else { KeyPhase::Running };
@@ -95,17 +102,20 @@ impl WorkQueue {
         let delay = match end {
             CallEnd::Succeeded { again_after } => {
                 entry.backoff = Duration::ZERO;
+                if entry.phase == KeyPhase::RunningOutdated {
+                    return self.make_due(key);
+                }
                 *again_after
             }
             CallEnd::Failed(_) => {
                 let Backoff { first, max } = self.backoff;
                 entry.backoff = entry.backoff.saturating_mul(2).clamp(first, max);
+                entry.ignores_changes_until = now.after(first);
                 self.failing_keys += 1;
                 Some(entry.backoff)
             }
         };
         match delay {
-            _ if entry.phase == KeyPhase::RunningOutdated => self.make_due(key),
             Some(delay) => self.set_phase(key, KeyPhase::WaitingUntil(now.after(delay))),
             None => {
                 self.keys.remove(&key);
@@ -132,6 +142,10 @@ impl WorkQueue {
         self.failing_keys > 0
     }
 
+    fn ignores_changes(&self, now: Instant, key: &[u8]) -> bool {
+        self.keys.get(key).is_some_and(|entry| now < entry.ignores_changes_until)
+    }
+
     fn phase(&self, key: &[u8]) -> Option<KeyPhase> {
         self.keys.get(key).map(|entry| entry.phase)
     }
@@ -143,7 +157,11 @@ impl WorkQueue {
 
     fn set_phase(&mut self, key: Bytes, phase: KeyPhase) {
         let bytes = key.len() + KEY_OVERHEAD_BYTES;
-        let new = KeyEntry { phase: KeyPhase::Running, backoff: Duration::ZERO };
+        let new = KeyEntry {
+            phase: KeyPhase::Running,
+            backoff: Duration::ZERO,
+            ignores_changes_until: Instant::default(),
+        };
         let entry = self.keys.entry(key.clone()).or_insert(new);
         match std::mem::replace(&mut entry.phase, phase) {
             KeyPhase::Due(number) => {

@@ -150,7 +150,7 @@ impl Dispatcher {
             // A call may have created such a key, or have seen it in the cache.
             let (vanished, _) = self.changes.take_skipped();
             for kv in vanished {
-                self.queue.wake(Bytes::copy_from_slice(kv.key()));
+                self.queue.wake(self.store.now(), Bytes::copy_from_slice(kv.key()));
             }
         }
         let mut has_more = false;
@@ -165,6 +165,7 @@ impl Dispatcher {
 
     /// Wakes the keys for some changes of a watched cache. Returns whether it may have more.
     fn wake_from(&mut self, index: usize) -> Result<bool> {
+        let now = self.store.now();
         let (feed, keys_to_wake) = &mut self.watched[index];
         // A call may have seen a skipped version in the cache, and now depends on it.
         let (mut versions, has_all_versions) = feed.take_skipped();
@@ -187,7 +188,7 @@ impl Dispatcher {
                     // The cache can say nothing about a key outside its range.
                     let cache = self.changes.cache();
                     for key in keys.into_iter().filter(|key| cache.check_key(key).is_ok()) {
-                        self.queue.wake(key);
+                        self.queue.wake(now, key);
                     }
                 }
                 Err(text) => {
@@ -216,7 +217,7 @@ impl Dispatcher {
                 return Ok(false);
             };
             if time <= now {
-                self.queue.wake(key);
+                self.queue.wake(now, key);
                 continue;
             }
             // An earlier timer can stay, because it only causes a needless poll.
@@ -239,11 +240,12 @@ impl Dispatcher {
 
     /// Starts up to `limit` keys. Returns each with its current version.
     fn start_keys(&mut self, limit: usize) -> Vec<(Bytes, Result<Option<KeyValue>>)> {
+        let now = self.store.now();
         let mut started = Vec::new();
         while started.len() < limit
             && let Some(key) = self.next_key()
         {
-            if self.queue.try_start(&key) {
+            if self.queue.try_start(now, &key) {
                 let stored = self.changes.take_key(&key);
                 started.push((key, stored));
             }

@@ -56,7 +56,7 @@ impl Bed {
 
     /// Records a call that takes `time`.
     async fn call(&self, object: &Object<u32>, time: Duration) -> Result<()> {
-        let key = object.key().escape_ascii().to_string();
+        let key = object.key_str()?.to_owned();
         {
             let mut log = self.log.lock();
             let value = object.value().copied();
@@ -179,6 +179,25 @@ fn the_last_state_of_each_key_arrives_through_outages_and_compactions() {
 
 /// REC-121
 #[test]
+fn a_function_that_records_its_failure_still_backs_off() {
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let bed = Bed::new(&scenario, host, 1);
+        let own = bed.clone();
+        let controller = bed.cache.reconcile(&bed.store, async move |object| {
+            own.call(&object, Duration::ZERO).await?;
+            object.store().update(object.key(), |attempts| *attempts += 1).await?;
+            Err(Error::new(ErrorKind::PermissionDenied, "refused"))
+        });
+        let _running = scenario.start(controller.backoff(MS * 200, SECOND));
+        scenario.run(SECOND * 3);
+        let values = Vec::from_iter(bed.take_calls().iter().filter_map(|call| call.value));
+        assert_eq!(values, [0, 1, 2, 3, 4], "{host:?}");
+    }
+}
+
+/// REC-121
+#[test]
 fn a_failing_key_backs_off_alone() {
     let scenario = Scenario::of(builder(7));
     let bed = Bed::new(&scenario, Host::Follower, 3);
@@ -195,7 +214,7 @@ fn a_failing_key_backs_off_alone() {
     });
     let handle = controller.handle();
     let ended = scenario.start(controller.backoff(MS * 200, SECOND));
-    scenario.run(MS * 3_500);
+    scenario.run(MS * 3_700);
     let calls = bed.take_calls();
     assert_eq!(Bed::pauses(&calls, "0"), [200, 400, 800, 1000, 1000]);
     assert_eq!(Bed::pauses(&calls, "1"), Bed::pauses(&calls, "0"));

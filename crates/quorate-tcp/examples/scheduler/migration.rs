@@ -1,8 +1,7 @@
 //! Gives a priority to the tasks that version 1 has created.
 
 use futures_util::future::join_all;
-use quorate::ErrorKind;
-use quorate::lock::LockGuard;
+use quorate::{ErrorKind, lock::LockGuard};
 
 use crate::{Scheduler, Task};
 
@@ -19,6 +18,7 @@ pub async fn add_priorities(guard: &LockGuard, app: &Scheduler) -> anyhow::Resul
     let tasks = app.tasks.store().fenced_by(guard.store())?;
     let mut chunks = tasks.chunks(..).chunk_keys(100).await?;
     while let Some(chunk) = chunks.next().await {
+        anyhow::ensure!(!guard.is_stopping(), "another replica continues the migration");
         // An earlier run has done the tasks that have a priority. The updates share their syncs.
         let updates = chunk?.into_iter().map(async |task| match task? {
             task if task.value.priority.is_some() => Ok(()),

@@ -49,6 +49,14 @@ pub(super) fn has_other_fields(stored: &[u8], read: &str) -> bool {
     str::from_utf8(stored).map_or(true, |stored| !candidates(stored.trim(), read).is_empty())
 }
 
+/// Returns whether two encodings differ at most in the order of their maps and sets.
+pub(super) fn is_same_value(recode: Recode, old: &[u8], new: &[u8]) -> bool {
+    let (Ok(old), Ok(new)) = (str::from_utf8(old), str::from_utf8(new)) else { return false };
+    let read = Document::new(old, old);
+    let mut merger = Merger { prober: Prober::new(recode), read, new, sets: None };
+    merger.is_unchanged(old, new, 0).unwrap_or(false)
+}
+
 /// Returns `new` with the unknown fields of `stored`, or `None` if there are none.
 pub(super) fn merge(recode: Recode, stored: &[u8], new: &[u8]) -> Result<Option<String>, Refusal> {
     // A value of another type has replaced the one that the caller has read.

@@ -1,4 +1,4 @@
-# `docs/internals/releasing.md` describes the jobs.
+# `CONTRIBUTING.md` describes the scripts that the jobs run.
 name: CI
 
 on:

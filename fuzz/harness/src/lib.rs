@@ -1,7 +1,7 @@
 //! The fuzz targets: functions that process arbitrary bytes and panic if a guarantee is violated.
 //!
-//! Each *target* takes the bytes of one case. Its guarantees are listed at the start of its file
-//! and in `docs/internals/testing.md`. The same functions run in two ways:
+//! Each *target* takes the bytes of one case. Its guarantees are listed at the start of its file.
+//! The same functions run in two ways:
 //!
 //! ```text
 //!   fuzz/fuzz_targets/NAME.rs   libFuzzer generates cases until it is stopped

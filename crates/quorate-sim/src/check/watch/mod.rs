@@ -11,8 +11,12 @@
 //!                                  └ atomic: a revision is never split
 //! ```
 //!
-//! Each error message starts with the name of the violated property of `INV-7`.
-//! `docs/internals/testing.md` lists the properties.
+//! Each error message starts with the name of the violated property. That is a property of `INV-7`,
+//! or one of these:
+//!
+//! - *true*: the event happened as reported.
+//! - *justified*: the watcher ended for a valid reason.
+//! - *complete*: the watcher finally received everything.
 
 use std::fmt;
 

@@ -5,7 +5,7 @@
 //! entry at an index that another member had applied before the election.
 //!
 //! That member must keep the first lost write in its state, or set its files aside. These are the
-//! limits in `docs/reference/guarantees.md`, in which it may lose the write:
+//! cases in which it may lose the write:
 //!
 //! - After a crash, the member no longer knows that the write was committed.
 //! - A compaction has passed the revision of the write.

@@ -9,10 +9,14 @@
 #
 # A pod is *held* if its member works, but its application keeps it unready. The budget counts such
 # a pod as down, so it refuses every eviction while two pods are held. The script then deletes one.
+#
+# The script needs permission to create `pods/eviction`, to get `pods/proxy` and to delete `pods`.
+# The API server must reach the port of the probes, where the script reads the alarms.
 set -euo pipefail
 name=store
 probes_port=7002
 # After a restart, the members need several election timeouts to notice a cut link or a lag.
+# If you have raised the election timeout, set this to ten election timeouts.
 watch_seconds=10
 
 kubectl=(kubectl)

@@ -229,6 +229,9 @@ impl Replica {
     /// 3. The node [closes](Node::close) within 10 seconds, and hands over its vote. If the quorum
     ///    needs the node, it first [waits](Node::begin_stop) for other replicas that are stopping.
     ///
+    /// A step in `spawn_blocking` can keep the process alive for longer, because tokio waits for
+    /// it.
+    ///
     /// Make this call the end of `main`. All closures of the roles then have the error type of
     /// `main`, and can end with a plain `Ok(())`. Elsewhere, one closure must name the type, or the
     /// call: `replica.run::<anyhow::Error>(roles).await?`.

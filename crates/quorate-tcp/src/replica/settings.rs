@@ -19,7 +19,7 @@ use crate::tls::{ClientPortTls, OPERATOR, Tls};
 
 /// The settings of a [`Replica`](crate::Replica), from the environment, from code or from a file.
 ///
-/// The [guide](quorate::guides::running_a_cluster#variables) lists the defaults.
+/// The [reference](quorate::guides::settings#variables) lists the defaults.
 ///
 /// ```
 /// use quorate::{Access, Config};
@@ -105,6 +105,7 @@ pub struct ReplicaSettings {
     /// ```
     ///
     /// If the work of a role can block its thread, call `stop` from another task or thread.
+    /// Signal handlers are process-wide, so turn the setting off for every replica of the process.
     ///
     /// [`Replica::stop`]: crate::Replica::stop
     /// [`Replica::run`]: crate::Replica::run
@@ -145,6 +146,12 @@ impl ReplicaSettings {
     ///
     /// The replica is a cluster of one, listens only on loopback, and needs no bootstrap and no
     /// certificates. **Its data has no second copy.**
+    ///
+    /// Git ignores the folder. On Unix, only its owner can read it. Its file `dashboard` has the
+    /// address of the dashboard. The mode refuses a folder that it has not created.
+    ///
+    /// Each start revokes the sessions of the previous run, including orphaned ones, so a later
+    /// run cannot adopt a session. Other leases stay.
     ///
     /// ```no_run
     /// # async fn example() -> quorate::Result<()> {

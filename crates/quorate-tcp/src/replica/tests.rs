@@ -1,5 +1,7 @@
 //! The settings of a replica. The tests of `quorate-cli` run replicas, in processes of their own.
 
+mod manual;
+
 use std::net::TcpListener;
 use std::path::Path;
 use std::task::Poll;

@@ -114,7 +114,7 @@ pub struct Tls(pub(crate) TlsContext);
 impl Tls {
     /// Reads a file that `quorate credentials` has written, for the members or for a client.
     ///
-    /// The [file](quorate::guides::running_a_cluster#credentials) has a certificate, its key and
+    /// The [file](quorate::guides::credentials) has a certificate, its key and
     /// the authorities. You can replace it at any time, like the files of
     /// [`from_pem_files`](Self::from_pem_files). To take it from memory instead, pass its content
     /// as all three arguments of [`from_pem`](Self::from_pem).

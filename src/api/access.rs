@@ -35,7 +35,7 @@ use crate::state_machine::{Command, QueuedKeys, Restriction};
 /// | a backup, a change of the members and so on | [`administration`](Self::administration) |
 ///
 /// The keys of locks and similar types are
-/// [reserved](crate::guides::coordination_rules#names-and-keys) keys of their scope. So the prefix
+/// [reserved](crate::guides::locks#names-and-keys) keys of their scope. So the prefix
 /// `tenant/` covers all locks of `store.scoped("tenant/")`, but not `store.lock("tenant/a")`.
 ///
 /// # Leases

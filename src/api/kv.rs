@@ -33,7 +33,7 @@ const MAX_STAMP_BYTES: usize = 320;
 /// Writes a value under a key. Created by [`Store::put`].
 ///
 /// Every put creates a new revision, even if the value does not change. The request completes when
-/// a majority of the members has the put on disk. A put can also be an [`Op`] of a transaction.
+/// a majority of the voters has the put on disk. A put can also be an [`Op`] of a transaction.
 ///
 /// # Errors
 ///

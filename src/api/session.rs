@@ -129,7 +129,12 @@ impl OpenSession {
     ///   connection, unless the cluster has recorded a new connection by then. The failure of its
     ///   member does not end the session. The client no longer moves to balance the members.
     ///
-    /// A process that is paused, or whose machine vanishes, still keeps the session for its TTL.
+    /// Without that evidence, the session still lasts for its TTL:
+    ///
+    /// - The process is paused, or its machine vanishes.
+    /// - The process dies while the cluster has no quorum, or a client dies with its member.
+    /// - A forked child keeps the sockets of the dead process.
+    /// - A proxy, such as the sidecar of a service mesh, accepts connections for the dead process.
     ///
     /// **A firewall or a proxy can fake the evidence, so the session can end at any time while this
     /// process runs.** [Fenced writes](crate::lock::LockGuard::store) and tokens stay safe. But

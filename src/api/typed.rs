@@ -249,7 +249,7 @@ fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> R
 ///   condition on the revision prevents that.
 /// - A variant that `#[serde(other)]` has caught counts as an unknown field. It stays until the
 ///   caller sets another variant or the type omits its field. If it is a key of a map, that map
-///   counts as an array.
+///   counts as an array. If the enum has `tag` and `content`, a content that is `null` is dropped.
 /// - A field that the type knows and removes stays removed with all its contents, such as a cleared
 ///   `Option` or an entry of a map. A field with an `alias` is written under its new name only.
 /// - The put fails with [`is_invalid`](Error::is_invalid) if an unknown field is inside an array

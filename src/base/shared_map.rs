@@ -1,8 +1,7 @@
 //! [`SharedMap`], an ordered map whose clones share their entries.
 //!
-//! Two crates were measured in its place, with 100,000 leases. With `immutable-chunkmap` 2.1, a
-//! grant takes at least twice as long at chunk sizes from 16 to 1024. With `imbl` 7.1, a TTL adds
-//! 171 bytes to a key instead of 126 (limit 150), and `deny.toml` does not allow its license.
+//! The existing crates do not suit the table of leases. `immutable-chunkmap` makes a grant much
+//! slower. `imbl` needs too much memory for each lease, and `deny.toml` does not allow its license.
 
 use std::borrow::Borrow;
 use std::collections::VecDeque;

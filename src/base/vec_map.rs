@@ -4,9 +4,9 @@
 //! insertion or a removal moves all later items, so use a B-tree for any collection that grows with
 //! the number of keys, leases, clients or requests.
 //!
-//! The compiler generates a whole B-tree for each pair of key and value types. If all maps are
-//! B-trees, that code makes up 30 % of the library's machine code in a test build. Hash maps are no
-//! alternative, because the core needs a fixed order to be deterministic.
+//! The compiler generates a whole B-tree for each pair of key and value types, and the library has
+//! many such pairs. Hash maps are no alternative, because the core needs a fixed order to be
+//! deterministic.
 
 use std::borrow::Borrow;
 use std::fmt;

@@ -19,7 +19,7 @@ use super::{Mvcc, Position, Record, RecordPages, ValueFiles};
 /// The maximum number of records that are copied while the history is locked.
 const STEP_RECORDS: usize = 64;
 
-/// The memory that a record takes beyond its [size](Record::size), as measured with a million keys.
+/// The approximate memory that a record takes beyond its [size](Record::size) in a large index.
 const INDEX_BYTES_PER_RECORD: usize = 90;
 
 /// The progress of eviction.

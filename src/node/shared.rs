@@ -3,12 +3,12 @@
 //! No thread owns the replica. A thread puts its input into the mailbox, and then *tries* to take
 //! the event-loop lock. The thread that gets the lock processes the whole mailbox as one batch, and
 //! the other threads return at once (*flat combining*). A dedicated thread for the replica would be
-//! simpler, but waking it would add about 30 µs to a durable write that takes 137 µs. Letting that
-//! thread spin would take a CPU core from the application. And if callers blocked on the lock,
+//! simpler, but waking it would add noticeably to the latency of a write on a fast disk. Letting it
+//! spin would take a CPU core from the application. And if callers blocked on the lock,
 //! their requests would not be batched.
 //!
 //! Under load, an iteration takes milliseconds, so callers let the node thread run the event loop.
-//! That raises the throughput of puts by about 10%, and does not delay the application's tasks.
+//! That raises the throughput of puts, and does not delay the application's tasks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;

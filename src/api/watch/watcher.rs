@@ -19,7 +19,7 @@ use crate::mvcc::{Event, KeyValue, Query, RangePage};
 /// [`into_iter`](IntoIterator::into_iter) returns a blocking iterator. The last item is an error
 /// that states why the watcher has ended.
 ///
-/// The guarantees, with the terms of the [guide](crate::guides::watch):
+/// The [guide](crate::guides::watch) shows its use. A watcher has these guarantees:
 ///
 /// - *Ordered, unique, reliable*: events arrive ordered by revision, each exactly once.
 /// - *Atomic*: all changes of one transaction in the range arrive in one batch.
@@ -30,6 +30,11 @@ use crate::mvcc::{Event, KeyValue, Query, RangePage};
 /// for the last events in its range, which all watchers of the range share. After a compaction, the
 /// changes that it has not delivered yet stay available, up to `max_watch_history_bytes` and
 /// `max_pinned_revisions`. A watcher that lags further ends with [`WatchEnd::Compacted`].
+/// A slow watcher of a range reads all changes of the store since its position, in steps, on the
+/// consumer's thread. A watcher of a single key reads only the changes of that key.
+///
+/// A thread that writes to the store can also wake the consumer, so the waker must not block.
+///
 /// Dropping the watcher ends it.
 ///
 /// ```

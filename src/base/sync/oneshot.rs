@@ -1,6 +1,9 @@
 //! A channel for one message, which a thread can wait for or a task can await.
 //!
-//! `docs/decisions/0107-the-channel-for-a-response-uses-a-mutex.md` says why no crate is used.
+//! It uses a mutex and a condition variable, because no crate fits. Version 0.2.1 of `oneshot` can
+//! use memory after freeing it, so `deny.toml` bans it. The receiver of `futures-channel` cannot
+//! block, or report a message without taking it. A blocking call needs both, because it writes the
+//! log until its response arrives.
 
 use std::cell::Cell;
 use std::marker::PhantomData;

@@ -148,10 +148,10 @@ impl Vfs for Disk {
 
     /// Removes the name, then truncates the file in steps of 8 MiB and syncs after each step.
     ///
-    /// A journaling file system delays other syncs while it frees blocks: with a file of 400 MB, a
-    /// sync of another file took up to 20 ms. The name is removed first, so that no reader opens a
-    /// partly truncated file. On Windows, an open file may keep its name, so this removes the file
-    /// in one step. A file that has another name keeps its content.
+    /// A journaling file system delays other syncs while it frees the blocks of a large file. The
+    /// name is removed first, so that no reader opens a partly truncated file. On Windows, an open
+    /// file may keep its name, so this removes the file in one step. A file that has another name
+    /// keeps its content.
     fn discard(&self, path: &Path) -> io::Result<()> {
         // Do not truncate a file that may be mapped: reading the mapping would kill the process.
         if cfg!(windows) || self.maps_sealed_files {

@@ -34,8 +34,8 @@
 //! grow further.
 //!
 //! Garbage collection runs under the driver lock, so the store has one writer at a time, and the
-//! simulator can replay it. A prototype with a thread of its own made 16 % fewer puts on two cores,
-//! because both threads lock the history exclusively and change the same leaves.
+//! simulator can replay it. A thread of its own would slow down writes, because both threads would
+//! lock the history exclusively and change the same leaves.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -91,6 +91,7 @@ impl Group {
     /// The member stays in the group until the loop is [stopped](RoleLoop::until) or dropped. After
     /// a crash, it stays for one [TTL](RoleLoop::ttl). If several processes join with one name, the
     /// group shows the newest registration. So a process that restarts replaces itself immediately.
+    /// If the new process leaves before the old session has expired, the old value reappears.
     ///
     /// The member stays in the list through an outage of the cluster, if it has contact again
     /// within a few seconds after the quorum has returned. The loop keeps its old registration

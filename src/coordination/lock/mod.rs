@@ -33,7 +33,7 @@ use crate::error::{Error, Result};
 /// its [session](Acquire#the-session) expires.
 ///
 /// Locks with different names are independent. The keys of a lock are
-/// [reserved](crate::guides::coordination_rules#names-and-keys), so data, an election or a queue
+/// [reserved](crate::guides::locks#names-and-keys), so data, an election or a queue
 /// can have the same name. A read-write lock or a semaphore with that name does not exclude it.
 ///
 /// **The lock is not re-entrant**, like [`std::sync::Mutex`]. A second acquire blocks until the

@@ -146,6 +146,9 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// not polled for 10 s, raises an [alarm](crate::alarm::AlarmKind::RoleStalled). So if loops share
 /// a task, move blocking work to its own thread, and await the result.
 ///
+/// That alarm misses work that awaits only a timer of a blocked single-threaded runtime, because
+/// nothing wakes its loop. Set [`stall_timeout`](Self::stall_timeout) to detect that.
+///
 /// # Errors
 ///
 /// The error type of `lead` and `hold` is the error type of the work. It must implement `Display`

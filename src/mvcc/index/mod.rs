@@ -11,11 +11,10 @@
 //! access to every leaf.
 //!
 //! Reads run on the callers' threads while the event loop writes. With one lock around one map,
-//! reading a key takes 64 µs instead of 1 µs while the writer is busy. Two levels of ordinary locks
-//! are enough, because a read fixes its revision first and ignores later versions: a range read
-//! that moves from leaf to leaf still returns one state. `scc::TreeIndex`, the best of the existing
-//! concurrent maps, scans ranges at half the speed of a standard map. A persistent map makes writes
-//! five times slower.
+//! every read would wait for a busy writer. Two levels of ordinary locks are enough, because a read
+//! fixes its revision first and ignores later versions: a range read that moves from leaf to leaf
+//! still returns one state. A concurrent map such as `scc::TreeIndex` would slow down range reads,
+//! and a persistent map would slow down writes.
 
 pub(super) mod fence_keys;
 pub(super) mod leaf;

@@ -10,7 +10,7 @@ use crate::mvcc::record::Record;
 ///
 /// Seven versions make `VersionQueue` larger than 120 bytes, which avoids long pauses with glibc.
 /// glibc keeps freed chunks of up to that size in separate lists and merges all of them at the next
-/// large allocation. After a compaction of a million keys, that took up to 170 ms.
+/// large allocation. After a large compaction, that merge would stall the writer.
 const MAX_INLINE: usize = 7;
 
 /// The capacity of [`OlderVersions`] grows in steps of this many keys.

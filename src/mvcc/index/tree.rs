@@ -48,8 +48,7 @@ const GROWTH_LEAVES: usize = INNER_CHILDREN / 8;
 
 /// If a neighbor has at least this many free slots, a full leaf moves keys there and is not split.
 ///
-/// This raises the leaves' fill level from 69 % to 83 % after random inserts, and from 50 % to over
-/// 90 % after almost ordered inserts.
+/// This keeps the leaves fuller. With splits alone, almost ordered inserts leave them half empty.
 const MIN_FREE_SLOTS: usize = LEAF_SLOTS / 8;
 
 /// If a compaction reduces a leaf to this many keys or fewer, it is merged with a neighbor.

@@ -4,7 +4,6 @@
 //! cursor, in whole revisions. The store (the parent module) keeps all changes, ordered by revision
 //! and by key. The watcher continues reading from its cursor when its consumer requests the next
 //! batch, on the consumer's thread. So no writer waits for a slow consumer.
-//! `docs/internals/life-of-an-event.md` follows an event through this module.
 //!
 //! ```text
 //!               cursor                       matched           published

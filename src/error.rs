@@ -77,7 +77,7 @@ pub enum ErrorKind {
     /// deleted data frees space after it has been compacted.
     ///
     /// Writes also fail if the disk of this member is full, which
-    /// [`DiskStatus::is_full`](crate::DiskStatus::is_full) shows, or if no majority of the members
+    /// [`DiskStatus::is_full`](crate::DiskStatus::is_full) shows, or if no majority of the voters
     /// has room on its disk. On a node, such an error has an [`io_error`](Error::io_error).
     /// Deletions, compactions and locks still work, unless other files have taken the last space.
     NoSpace,

@@ -157,21 +157,21 @@ impl AlarmInput {
             raise(
                 AlarmKind::Disputed,
                 &format!("the node at {address:?} rejects this member, but a quorum confirms it"),
-                "one of them runs from a copy: follow \"Two histories\" in the guide to operations",
+                "one of them runs from a copy: follow \"Two histories\" in the guide to recovery",
             );
         }
         if self.has_unmerged_files {
             raise(
                 AlarmKind::UnmergedFiles,
                 "the files `*.aside-*` of this node may have writes that the cluster lacks",
-                "keep them, and follow \"Unmerged files\" in the guide to operations",
+                "keep them, and follow \"Unmerged files\" in the guide to recovery",
             );
         }
         if checks.divergence_alarm {
             raise(
                 AlarmKind::Diverged,
                 "the state of this member differs from the state of a voter",
-                "back up each member, and follow \"Diverged members\" in the guide to operations",
+                "back up each member, and follow \"Diverged members\" in the guide to recovery",
             );
         }
         if disk.is_full {

@@ -1,6 +1,6 @@
-//! The procedures of `docs/guides/operations.md` and `docs/guides/backups.md`, and their tests.
+//! The procedures of the guides to operations, recovery and backups, and their tests.
 //!
-//! The page quotes the functions up to the first test. `tests/tidy/quotes.rs` compares the copies.
+//! `docs/guides/operations.md` quotes `try_stop`. `tests/tidy/quotes.rs` compares the copies.
 
 use std::fs;
 use std::path::Path;

@@ -525,7 +525,7 @@ fn a_backup_has_the_values_on_disk_and_a_new_cluster_leaves_them_there() {
     assert_eq!(restored.at(0).status().store.value_bytes, 0);
 }
 
-/// DUR-29: This is the remedy in `docs/guides/operations.md`.
+/// DUR-29: This is the remedy in `docs/guides/recovery.md`.
 #[test]
 fn a_member_opens_again_after_the_values_of_a_lost_file_are_compacted() {
     let cluster = cold_cluster(1, 200, hasty);

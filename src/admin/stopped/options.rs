@@ -67,9 +67,23 @@ impl InspectOptions {
 
     /// Sets whether to use the readable parts of a corrupt directory. Default: false.
     ///
-    /// If the log is corrupt, the state then ends before the corrupt part, unless a snapshot covers
-    /// that part. A [backup](super::StoredState::write_backup) leaves out the keys whose values are
-    /// lost.
+    /// The result depends on where the corruption is:
+    ///
+    /// - **In the log, before the newest snapshot:** usually nothing is lost. The state ends at the
+    ///   snapshot if the later entries cannot be found, as after corruption of their segment's
+    ///   header, or if that segment is also corrupt after the snapshot.
+    /// - **In the log, after that snapshot:** the state ends before the corruption. The later
+    ///   writes are not listed as lost keys. If the log ends among the entries of a large deletion,
+    ///   its keys are not deleted.
+    /// - **In the newest snapshot:** the state begins at an older one.
+    /// - **In a value:** a [backup](super::StoredState::write_backup) has no history, and leaves
+    ///   out the keys whose values are lost.
+    /// - **In both copies of a key, or if a history file is missing:** no snapshot that lists the
+    ///   file is usable, because old versions would take the place of lost ones.
+    ///
+    /// A copy with hard links (`cp -al`) of a running member can also need this option, because the
+    /// member keeps writing to its newest log segment. Such a copy of a stopped member stays
+    /// unchanged when the member starts.
     pub fn salvage(self, salvages: bool) -> Self {
         Self { salvages, ..self }
     }

@@ -233,7 +233,7 @@ pub fn forked_error(evidence: impl fmt::Display) -> Error {
     let text = format!(
         "the logs have diverged ({evidence}), because a copy of the cluster runs or directories \
          were restored from old copies: keep this directory, and follow \"Two histories\" in the \
-         guide to operations"
+         guide to recovery"
     );
     Error::new(ErrorKind::DataLost, text)
 }

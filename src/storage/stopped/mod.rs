@@ -284,7 +284,7 @@ impl StoppedDirs {
         }
         let text = format!(
             "the mark {mark} says that its log has diverged: keep this directory, and follow \
-             \"Two histories\" in the guide to operations"
+             \"Two histories\" in the guide to recovery"
         );
         sink.report(&self.data_dir, Error::corrupt(text))
     }

@@ -54,8 +54,8 @@ impl Peer {
 /// A transport that moves envelopes between the members of a cluster.
 ///
 /// Each [`Node`](crate::Node) gets one. Most services use the crate `quorate-tcp`. To use another
-/// network, follow the [guide](crate::guides::your_own_transport), which has a complete example and
-/// a test for these rules.
+/// network, follow the [guide](crate::guides::your_own_transport), which names a complete example
+/// and a test for these rules.
 ///
 /// An envelope is an opaque byte string. It is not larger than the
 /// [`max_message_bytes`](crate::Config::max_message_bytes) of its sender and of its receiver. The

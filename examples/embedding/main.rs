@@ -4,6 +4,9 @@
 //! ```sh
 //! cargo run --features grpc --example embedding -- a.yaml
 //! ```
+//!
+//! The example generates no code. Its gRPC methods are axum routes, because tonic routes with axum.
+//! `Routes::into_axum_router` turns your generated services into such routes.
 #![allow(clippy::disallowed_methods, reason = "a program, which reads its files")]
 
 mod service;

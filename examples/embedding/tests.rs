@@ -1,4 +1,4 @@
-//! Tests the transport, and the calls that the guide shows for an operator.
+//! Tests the transport, and the calls with which a service can replace the CLI.
 
 use std::io;
 use std::net::TcpListener;

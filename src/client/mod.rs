@@ -13,6 +13,26 @@
 //! store.disconnect().await
 //! # }
 //! ```
+//!
+//! # Repeated writes
+//!
+//! After a failover, a client repeats the writes that have no response yet. Such a write fails with
+//! the outcome `Unknown` in two cases:
+//!
+//! - **The member lacks the response.** Every member keeps responses for ten minutes, in a buffer
+//!   that all clients share: 64 MiB, or less with a memory budget. A member that has restarted or
+//!   installed a snapshot may lack them. If the missing response contained previous values, reads
+//!   or a job, the write fails, and the error says that it was applied.
+//! - **The cluster has forgotten the client.** It remembers the writes of 4,096 clients. To make
+//!   room for a new client, it forgets the client that has been idle longest. But if half of the
+//!   remembered clients have the name of the new client, it forgets a client with that name.
+//!
+//! # Slow clients and busy members
+//!
+//! A member serves a client only while the client reads its responses, and closes a link on which
+//! nothing has arrived for ten election timeouts. When clients together use half of
+//! `max_pending_requests` or `max_pending_bytes`, each client may have only two requests pending at
+//! that member (backpressure).
 
 // This folder has both ends of a link.
 //

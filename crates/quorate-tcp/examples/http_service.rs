@@ -1,4 +1,4 @@
-//! A web service of several replicas. `docs/guides/http-service.md` explains it from top to bottom.
+//! A web service of several replicas. `docs/guides/http-service.md` explains it.
 //!
 //! ```sh
 //! QUORATE_DEV=true cargo run -p quorate-tcp --example http_service
@@ -23,10 +23,12 @@ use tokio::sync::watch;
 
 const ELECTION: &str = "scheduler";
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Must be longer than it takes to stop one scheduler and to start the next.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    // The threads of the store log too, so the writer must drop lines instead of blocking.
     let (log, _flush_at_exit) = tracing_appender::non_blocking(std::io::stderr());
     tracing_subscriber::fmt().with_writer(log).init();
     let Err(error) = serve().await else { return ExitCode::SUCCESS };
@@ -37,6 +39,7 @@ async fn main() -> ExitCode {
 
 async fn serve() -> anyhow::Result<()> {
     let address = std::env::var("HTTP_ADDRESS").unwrap_or_else(|_| "127.0.0.1:8080".to_owned());
+    // Bind first: the replica can be ready before the server runs, and connections then wait.
     let listener = tokio::net::TcpListener::bind(&address).await?;
     let replica = Replica::from_env().await?;
     let service = Service::open(replica.store(), &address).await?;
@@ -47,6 +50,7 @@ async fn serve() -> anyhow::Result<()> {
         .layer(middleware::from_fn(run_to_end))
         .with_state(service.clone());
 
+    // With its own task, the server is not delayed by a scheduler that blocks its thread.
     let server = Task::spawn(axum::serve(listener, app).with_graceful_shutdown(replica.stopping()));
     // The value of the candidate is empty until its scheduler is ready for requests.
     let election = replica.store().election(ELECTION);
@@ -69,6 +73,7 @@ async fn run_scheduler(leader: Leadership, service: &Service) -> anyhow::Result<
 #[derive(Clone)]
 struct Service {
     store: Store,
+    /// Needs no I/O, and keeps its last values without a quorum.
     settings: Cache,
     /// The address at which callers reach this replica.
     address: String,
@@ -89,6 +94,7 @@ async fn greeting(State(service): State<Service>) -> Result<String, HttpError> {
     Ok(kv.value_str()?.to_owned())
 }
 
+/// Returns the next number of a customer. The write commits only while the lock is held.
 async fn next_invoice(
     State(Service { store, .. }): State<Service>,
     Path(id): Path<u64>,

@@ -57,7 +57,7 @@ impl<T: ?Sized> Queue<T> {
 
 /// A request that adds a job to a queue, created by [`Queue::enqueue`].
 ///
-/// The request is a single write. When it completes, a majority of the members has the job on disk.
+/// The request is a single write. When it completes, a majority of the voters has the job on disk.
 /// If it is dropped after it was polled, the job may still be added, once.
 ///
 /// It can also be an operation of a transaction, so that the job is added together with other
@@ -83,6 +83,44 @@ impl<T: ?Sized> Queue<T> {
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Jobs from a SQL transaction
+///
+/// An enqueue cannot join a transaction of another database. Insert a row into an *outbox* table in
+/// that transaction instead, and let a relay turn the rows into jobs. The relay stores its
+/// *cursor*, the id of the last relayed row, in the same write as the jobs. So each row becomes
+/// exactly one job, even with crashes and several relays:
+///
+/// ```no_run
+/// // Runs `SELECT id, payload FROM outbox WHERE id > $1 ORDER BY id LIMIT 100`.
+/// async fn rows_after(id: u64) -> anyhow::Result<Vec<(u64, String)>> {
+///     Ok(Vec::new())
+/// }
+///
+/// // Relays the next rows. Call this in a loop.
+/// async fn relay(store: &quorate::Store) -> anyhow::Result<()> {
+///     let (cursor, version) = match store.get("outbox-cursor").await?.kv {
+///         Some(kv) => (kv.value_str()?.parse()?, kv.version()),
+///         None => (0, 0),
+///     };
+///     let rows = rows_after(cursor).await?;
+///     let Some((last, _)) = rows.last() else { return Ok(()) };
+///
+///     let is_unchanged = quorate::Compare::version("outbox-cursor").equals(version);
+///     let advance = store.put("outbox-cursor", last.to_string());
+///     let mut txn = store.txn().when(is_unchanged).then(advance);
+///     for (_, payload) in rows {
+///         txn = txn.then(store.queue("mail").enqueue(payload));
+///     }
+///     // If another relay was faster, this changes nothing.
+///     txn.await?;
+///     Ok(())
+/// }
+/// ```
+///
+/// **The row ids must rise in commit order**, or the cursor skips a row that commits late. A SQL
+/// sequence does not guarantee that order, so take each id from a counter row that the same
+/// transaction updates. You can delete the rows up to the stored cursor.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Enqueue {
@@ -117,6 +155,7 @@ impl Enqueue {
     ///
     /// If the queue has a job with this id, or had one within its [`id_window`](Self::id_window),
     /// the request changes nothing and reports a [duplicate](crate::queue::EnqueueStatus).
+    /// A dead job keeps its id until it is deleted.
     ///
     /// An id stands for one piece of work. To run work again after each change of an object, use
     /// [`coalesce`](Self::coalesce): with an id, the later changes would be dropped as duplicates.

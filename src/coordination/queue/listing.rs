@@ -67,7 +67,7 @@ impl JobCounts {
 /// The state of a job, returned by [`Queue::list`] and [`Queue::info`].
 ///
 /// The cluster's clock measures the durations. It can miss a part of an outage: see the
-/// [reference](crate::guides::job_rules#time).
+/// [guide](crate::guides::jobs#time).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]

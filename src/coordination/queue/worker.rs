@@ -93,7 +93,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// # }
     /// ```
     ///
-    /// The [reference](crate::guides::job_rules#your-own-loop) shows how a generic function
+    /// The [guide](crate::guides::jobs#your-own-loop) shows how a generic function
     /// spawns a worker.
     pub fn work<F, E>(
         &self,

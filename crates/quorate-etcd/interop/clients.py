@@ -1,7 +1,7 @@
 #!/usr/bin/env -S python3 -B
 """Shows what the clients for Node.js and Python, and etcdctl, do with one member.
 
-Checks each row of docs/reference/etcd-clients.md. With `--server` set to an etcd, it checks etcd's column.
+Each step expects the behavior of the server that `--server` names: quorate-etcd or an etcd.
 Needs pip and Node.js 26. Takes about 70 s, of which it waits 60 s for a lease.
 """
 

@@ -2,7 +2,8 @@
 """Loads three members of etcd and of quorate-etcd in turn with load.go, and prints a table.
 
 Run it on a quiet machine with a release build that has the feature `jemalloc`:
-load.py --server target/release/quorate-etcd
+cargo build --release -p quorate-etcd --features jemalloc
+crates/quorate-etcd/interop/load.py --server target/release/quorate-etcd --seconds 2.5
 The members use no TLS, and keep their data in TMPDIR, which must be on a real disk. Takes about
 two minutes after the installation. Needs Debian.
 

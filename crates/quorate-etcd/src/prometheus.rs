@@ -1,4 +1,8 @@
 //! The page `/metrics`, with the names that the dashboards and alerts for etcd use.
+//!
+//! `etcd_disk_backend_commit_duration_seconds` repeats the duration of the sync of the log, because
+//! a commit writes nothing else. The gRPC metrics also count the calls of the JSON gateway and the
+//! v2 API. The labels `To` and `From` contain the name of a member, not its id.
 
 use std::fs;
 use std::sync::Arc;

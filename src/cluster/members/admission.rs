@@ -17,6 +17,21 @@
 //! A running copy of the whole cluster has the same ids and secrets, and each group takes the other
 //! for outdated. So a member that a quorum has recently confirmed only reports a rejection, and
 //! both groups keep their data.
+//!
+//! An old copy also goes unnoticed if it lacks only a vote or uncommitted entries. A copy from a
+//! time when its member was the only voter accepts writes until another member contacts it.
+//!
+//! If old copies form a quorum, they start a second history. A member that was down meanwhile keeps
+//! its own writes only if it finds evidence of the split. It has none in these cases:
+//!
+//! - It does not know that the writes were committed, as for its last entries before a crash.
+//! - It receives a snapshot, and the others have compacted the revisions of its writes, or its
+//!   writes have changed no key.
+//! - Both histories have changed the same keys equally often, and the others have overwritten those
+//!   versions since.
+//! - Both histories have the same terms. The member then applies the other history until the next
+//!   state check.
+//! - It was removed meanwhile, or is too corrupt to open.
 
 use std::time::Duration;
 

@@ -12,7 +12,9 @@
 //! Evidence concerns one boot of the suspected member, and expires after an election timeout. An
 //! envelope from the suspected member also voids the evidence. The transport's next report makes it
 //! valid again, because the last envelopes of a dead process can arrive after the first report.
-//! Decision 0061 explains why an early election is safe.
+//!
+//! An early election is safe, because no guarantee rests on the election timeout. The timeout only
+//! protects a working leader from being replaced, and pre-vote keeps that protection.
 
 use std::cmp::Reverse;
 

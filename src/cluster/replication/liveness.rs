@@ -12,7 +12,7 @@
 //! | [`Context::has_contact`] | this member | a progress report of a leader |
 //!
 //! Hellos, echoes, reports on links, commit notices and the messages of read rounds do not count as
-//! envelopes. `docs/internals/failure-detection.md` explains which question suits which decision.
+//! envelopes. `docs/internals/design.md` explains which question suits which decision.
 
 use std::time::Duration;
 

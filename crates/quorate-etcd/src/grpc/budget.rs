@@ -8,9 +8,8 @@
 //! Each [`ResponseClass`] has its own pools, so that a huge range delays no read of a single key,
 //! and a paused watcher delays only streams and responses above 4 MiB.
 //!
-//! Ten concurrent ranges over 200 MiB take 431 MiB at their peak with the budget, and 2,427 MiB
-//! without it. A client may pause a watch, so the member closes an unread stream only if that
-//! stream delays other responses.
+//! A client may pause a watch, so the member closes an unread stream only if that stream delays
+//! other responses. Small responses have no budget: `--max-concurrent-streams` limits them.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};

@@ -5,7 +5,8 @@
 //!
 //! A compaction changes the hash of its revision, but etcd keeps reporting the earlier one. Here,
 //! the member that serves the compaction stores that hash in an attribute, if it has reported one.
-//! So all members report the same hash. Decision 0067 has the alternatives.
+//! So all members report the same hash. Hashing during each compaction, as etcd does, would make
+//! every member read all values from its disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -3,6 +3,18 @@
 //! Each service has a file that converts requests to calls of the library, and their results back.
 //! The services store no data of their own: alarms, client URLs, users and roles are replicated
 //! [attributes](quorate::Store::attributes).
+//!
+//! These details differ from etcd 3.7.1:
+//!
+//! - `HashKV` fails for a compacted revision, where etcd remembers its last 10 compactions. `Hash`
+//!   covers only the keys.
+//! - `dbSize` is the size of the keys and values with their history.
+//! - After three election timeouts without a quorum, a keep-alive or a `LeaseTimeToLive` fails
+//!   immediately.
+//! - The health check is `NOT_SERVING` while the member knows no Raft leader.
+//! - A sorted `RangeStream` returns its result in one message.
+//! - The comparisons `<` and `>` treat a stored lease id as unsigned.
+//! - A message that is too large ends an open stream with `OutOfRange`.
 
 mod alarm;
 mod arrival;

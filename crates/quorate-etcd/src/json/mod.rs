@@ -9,6 +9,17 @@
 //! the services would save one encoding in each direction, but would need thousands of generated
 //! lines and a second copy of the middleware. The cost is memory: while a large range is converted,
 //! it takes several times the bytes that it has reserved.
+//!
+//! `interop/json_differential.py` requires the same responses as from etcd 3.5, except in these
+//! cases:
+//!
+//! - An unknown name of an enumeration is an error, and the text of an error about JSON differs.
+//! - The request of a stream is served before its HTTP/1.1 body ends.
+//! - The header of a nested transaction is complete.
+//! - A request with two errors can report the other one.
+//! - A negative revision of a read in a transaction means the newest one.
+//! - A put within a deletion without an end, or within a deletion of a later nested transaction, is
+//!   a duplicate key.
 
 mod dialects;
 mod request;

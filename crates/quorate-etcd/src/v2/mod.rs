@@ -4,6 +4,20 @@
 //! change is one transaction, also the deletion after a TTL.
 //!
 //! These calls have no user, so the services refuse them while authentication is on.
+//!
+//! `interop/v2_differential.py` requires the same responses as from etcd 3.4, except in these
+//! cases:
+//!
+//! - The name of an in-order key increases, but can differ from its index if writes overlap.
+//! - A wait for a past index returns what a waiting client has seen.
+//! - A path with `//`, `.` or `..` is resolved, not redirected. It has at most 4 KiB and 64 names.
+//! - `;` in a form is a character, and `"`, `<` and `>` in a URL must be percent-encoded.
+//! - A member without a quorum breaks the connection after error 300, so that clients try another
+//!   member. A write that other writes overtake 100 times fails with error 300 too.
+//! - Error 101 quotes 1 KiB of each value.
+//! - At the quota, only deletions succeed, and waiting clients see each as `delete`.
+//! - `/v2/stats` has only `self` and `leader`, without counters. `/v2/auth` only reports whether
+//!   the authentication of v3 is on.
 
 mod calls;
 mod error;

@@ -3,6 +3,16 @@
 //! The users and roles are attributes (`database/users.rs`), which each member follows
 //! (`authenticator.rs`). The library enforces the permissions: a call uses a restricted store
 //! (`policy.rs`, `caller.rs`). Only the hash of a password reaches the log.
+//!
+//! The README lists the main differences from etcd. These are the others:
+//!
+//! - A stream outlives the expiry of its token, and ends when authentication is turned on again.
+//! - A list of leases omits those with keys that the user cannot read.
+//! - Each renewal by a user without the role `root` takes a log entry.
+//! - A member that starts or stops may not have applied `auth enable` yet. So it checks the
+//!   permission for a snapshot and its status as soon as the user `root` has the role `root`.
+//! - A new password has 1 to 72 bytes, and a name up to 1,000. A user or a role takes up to 64 KiB,
+//!   and all together 3 MiB.
 
 mod authenticator;
 mod caller;

@@ -32,6 +32,8 @@
 #            "shared", the callers and all members use one tokio runtime
 # ALONE      each round waits until other processes use fewer cores than this, default 0.3
 # ETCD_LOAD  the program of etcd/, if you have built it with another version of etcd
+# HIQLITE    if set, hiqlite takes turns too, with and without a sync for each write. Its program
+#            has only the workloads put and get-lin, on the Raft leader and without delays
 set -euo pipefail
 : "${DIR:?set it to a directory on the disk to measure, see the top of this file}"
 HERE=$(cd "$(dirname "$0")" && pwd)
@@ -51,6 +53,12 @@ cargo build --release --quiet --manifest-path "$HERE/Cargo.toml" --target-dir "$
   --features tcp --bin load
 bench=$target/release/load
 etcd=${ETCD_LOAD:-$("$HERE/etcd/build.py" "$target/interop/etcd-load")}
+hiqlite=()
+if [ -n "${HIQLITE:-}" ]; then
+  cargo build --release --quiet --locked --manifest-path "$HERE/hiqlite/Cargo.toml" \
+    --target-dir "$target/interop/hiqlite-load"
+  hiqlite=("" --sync)
+fi
 
 # Waits until other processes use fewer than $ALONE cores for a second.
 quiet() {
@@ -68,8 +76,9 @@ quiet() {
 for _ in $(seq "${ROUNDS:-3}"); do
   for members in ${MEMBERS:-1 3}; do
     for workload in ${WORKLOADS:-get-ser,get-lin,range,put delete}; do
-      options=(--dir "$DIR" --members "$members" --concurrency "${CONC:-1,16,64}"
-        --seconds "$SECS" --warm "$WARM" --via "$VIA" --keys "${KEYS:-100000}"
+      load=(--dir "$DIR" --members "$members" --concurrency "${CONC:-1,16,64}"
+        --seconds "$SECS" --warm "$WARM" --keys "${KEYS:-100000}")
+      options=("${load[@]}" --via "$VIA"
         --rtt-ms "${RTT_MS:-0}" --sync-ms "${SYNC_MS:-0}" --rest-ms "${REST_MS:-0}")
       for callers in ${CALLERS:-tasks}; do
         quiet
@@ -77,6 +86,11 @@ for _ in $(seq "${ROUNDS:-3}"); do
       done
       quiet
       "$etcd" --workload "$workload" "${options[@]}" | tee -a "$OUT"
+      for sync in "${hiqlite[@]}"; do
+        quiet
+        "$target/interop/hiqlite-load/release/hiqlite-load" --workload "$workload" "${load[@]}" \
+          ${sync:+"$sync"} | tee -a "$OUT"
+      done
     done
   done
 done

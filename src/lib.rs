@@ -2,7 +2,7 @@
 //!
 //! Your own processes are the members of the cluster, so there is no server to run. Each member
 //! has all data in a directory on disk, and the keys and the newest values in memory. A write
-//! completes when a majority of the members has synced it, so three members continue to work when
+//! completes when a majority of the voters has synced it, so three members continue to work when
 //! one of them fails.
 //!
 //! A [`Node`] is a running member, and a [`Store`] is a handle to the data. The members exchange
@@ -668,14 +668,4 @@ pub mod watch {
         WatchBatch, WatchCanceller, WatchCompacted, WatchEnd, WatchIter, WatchSet, WatchUpdate,
         Watcher,
     };
-}
-
-/// Compiles the programs in `docs/` as tests.
-#[cfg(doctest)]
-mod pages {
-    #[doc = include_str!("../docs/reference/job-rules.md")]
-    struct JobRules;
-    #[cfg(feature = "test-util")]
-    #[doc = include_str!("../docs/guides/your-own-transport.md")]
-    struct YourOwnTransport;
 }

@@ -4,7 +4,7 @@
     benches/load/host_cost.py FOLDER [CLONE]
 
 Builds the project in FOLDER, which must be outside the clone. If FOLDER is new, the first build
-starts from nothing. CLONE is the version of quorate to measure, by default this one. Needs Linux.
+starts from nothing. It uses the last commit of CLONE, by default this one. Needs Linux.
 """
 
 import argparse
@@ -87,7 +87,7 @@ def main():
     clone = options.clone.resolve()
     (options.folder / "src").mkdir(parents=True, exist_ok=True)
     os.chdir(options.folder)
-    Path("Cargo.toml").write_text(PACKAGE + block("toml").replace('"../quorate', f'"{clone}'))
+    Path("Cargo.toml").write_text(PACKAGE + block("toml").replace("/PATH/TO/quorate", str(clone)))
     shutil.copy(clone / "Cargo.lock", "Cargo.lock")
 
     print(f"first build: {build(1):.0f} s of processor time")

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use pulldown_cmark::{
-    BrokenLink, CodeBlockKind, Event, HeadingLevel, LinkType, Options, Parser, Tag,
+    BrokenLink, CodeBlockKind, Event, LinkType, Options, Parser, Tag,
 };
 
 use super::source::line_of;
@@ -16,7 +16,7 @@ pub(crate) struct Page<'a> {
     pub(crate) links: Vec<Link>,
     /// The target of each definition `[label]: target`, by its label.
     pub(crate) definitions: BTreeMap<String, String>,
-    pub(crate) headings: Vec<Heading>,
+    anchors: Vec<String>,
     pub(crate) code_blocks: Vec<CodeBlock>,
     /// The position and the text of each span of code.
     pub(crate) code_spans: Vec<(usize, String)>,
@@ -29,17 +29,10 @@ pub(crate) struct Page<'a> {
 pub(crate) struct Link {
     /// The line in which the link ends.
     pub(crate) line: usize,
-    pub(crate) text: String,
     /// The label of a link `[text][label]`.
     pub(crate) label: Option<String>,
     /// The target, which is empty if the page does not define the label.
     pub(crate) target: String,
-}
-
-pub(crate) struct Heading {
-    pub(crate) position: usize,
-    pub(crate) level: HeadingLevel,
-    pub(crate) anchor: String,
 }
 
 /// A fenced code block.
@@ -102,15 +95,14 @@ impl<'a> Page<'a> {
             Tag::Link { dest_url, id, .. } | Tag::Image { dest_url, id, .. } => {
                 self.links.push(Link {
                     line: line_of(source, range.end),
-                    text: text.to_owned(),
                     label: (!id.is_empty()).then(|| id.to_string()),
                     target: dest_url.to_string(),
                 });
             }
-            Tag::Heading { level, .. } => {
+            Tag::Heading { .. } => {
                 let mut anchor = text.to_lowercase().replace(' ', "-");
                 anchor.retain(|c| c.is_alphanumeric() || "-_".contains(c));
-                self.headings.push(Heading { position: range.start, level, anchor });
+                self.anchors.push(anchor);
             }
             Tag::CodeBlock(CodeBlockKind::Fenced(info)) => {
                 // A block without its closing fence reaches the end of the page, or contains the
@@ -130,14 +122,6 @@ impl<'a> Page<'a> {
     }
 
     pub(crate) fn has_anchor(&self, anchor: &str) -> bool {
-        self.section(anchor).is_some()
-    }
-
-    /// Returns the byte range below the heading with this anchor, including its subsections.
-    pub(crate) fn section(&self, anchor: &str) -> Option<Range<usize>> {
-        let mut headings = self.headings.iter();
-        let heading = headings.find(|heading| heading.anchor == anchor)?;
-        let next = headings.find(|next| next.level <= heading.level);
-        Some(heading.position..next.map_or(usize::MAX, |next| next.position))
+        self.anchors.iter().any(|known| known == anchor)
     }
 }

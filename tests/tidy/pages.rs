@@ -8,10 +8,7 @@ use super::source::{SourceTree, line_of};
 use super::{assert_error, assert_no_errors};
 
 /// The page that defines the rules. The id of a rule is in bold there.
-const RULES: &str = "docs/reference/semantics.md";
-
-/// The page whose table rows begin with the ids of rules that differ from etcd on purpose.
-const DIFFERENCES: &str = "docs/reference/differences-from-etcd.md";
+const RULES: &str = "tests/semantics.md";
 
 /// Rules without a test, with the reason. A pattern such as `WAT-*` covers a whole family.
 const UNTESTED_RULES: &[(&str, &str)] = &[
@@ -61,8 +58,13 @@ const OMITTED_RULES: &[(&str, &str)] = &[
     ("REC-42", "a job does not end with the session of its producer"),
     ("MEM-2", "the id of a member is random"),
     ("MEM-3", "the id of a cluster is random"),
+    ("MEM-17", "no member is added as a voter, so nothing counts the started members"),
+    ("MEM-18", "the checks of a change cannot be turned off"),
+    ("MEM-21", "a member counts if it acknowledges the request, not if it was connected for 5 s"),
     ("BST-2", "there is no list of initial members: one node bootstraps, and the others join"),
     ("BST-3", "no setting says whether the cluster exists: an empty directory searches"),
+    ("BST-4", "a new cluster begins with a snapshot, not with entries that add its members"),
+    ("BST-11", "the snapshot and its history files contain the whole state"),
     ("BST-14", "a new cluster needs only a majority of its voters"),
     ("BST-15", "a replica with another directory joins as a new member"),
     ("BST-17", "healing needs no setting"),
@@ -84,7 +86,7 @@ const FAMILIES: &[&str] = &[
 ];
 
 fn is_page(path: &str) -> bool {
-    path.ends_with(".md") && (path.starts_with("docs/") || !path.contains('/'))
+    path == RULES || path.ends_with(".md") && (path.starts_with("docs/") || !path.contains('/'))
 }
 
 fn check_paths(tree: &SourceTree) -> Vec<String> {
@@ -228,12 +230,8 @@ fn check_rules(tree: &SourceTree, untested: &[(&str, &str)]) -> Vec<String> {
 }
 
 /// Finds rules that are missing from `page` without a reason, and outdated entries in `omitted`.
-///
-/// A missing rule needs an entry in `omitted`, or a table row in the page `differences`.
-fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) -> Vec<String> {
+fn check_omitted_rules(page: &str, omitted: &[(&str, &str)]) -> Vec<String> {
     let defined = defined_rules(page);
-    let first_cells = Page::parse(differences).rows.into_iter().map(|cells| cells[0]);
-    let different: BTreeSet<String> = first_cells.flat_map(rule_ids).map(|(_, id)| id).collect();
     let all: BTreeSet<String> = COMPLETE_FAMILIES
         .iter()
         .flat_map(|(family, spans)| spans.iter().cloned().flatten().map(move |n| (family, n)))
@@ -243,9 +241,7 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
     let mut errors = Vec::new();
     for id in &all {
         match (defined.contains(id), excused.contains(id.as_str())) {
-            (false, false) if !different.contains(id) => {
-                errors.push(format!("{RULES}: {id} is missing"));
-            }
+            (false, false) => errors.push(format!("{RULES}: {id} is missing")),
             (true, true) => errors.push(format!("{id}: remove it from OMITTED_RULES")),
             _ => {}
         }
@@ -255,64 +251,47 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
     errors
 }
 
-/// Finds links such as `[KV-5][semantics#put]` whose target does not define the rule.
-fn check_rule_links(tree: &SourceTree) -> Vec<String> {
-    let rules = Page::parse(&tree.get(RULES).unwrap().text);
+/// Finds the ids of rules in the pages for users, who do not have the rules.
+fn check_rules_in_manual(tree: &SourceTree) -> Vec<String> {
+    let is_for_users = |path: &str| {
+        path == "README.md"
+            || path.starts_with("crates/") && path.ends_with("/README.md")
+            || path.starts_with("docs/") && is_page(path) && !path.starts_with("docs/internals/")
+    };
     let mut errors = Vec::new();
-    for page in tree.0.iter().filter(|file| is_page(&file.path)) {
-        for link in Page::parse(&page.text).links {
-            let target = link.label.unwrap_or(link.target);
-            // A link without an anchor leads to the title, whose section is the whole page.
-            let (path, anchor) = target.split_once('#').unwrap_or((&target, "semantics"));
-            if !path.trim_end_matches(".md").ends_with("semantics") {
-                continue;
-            }
-            let section = rules.section(anchor).unwrap_or_default();
-            let is_defined = |id: &String| {
-                rules.bold_spans.iter().any(|(at, text)| text == id && section.contains(at))
-            };
-            for (_, id) in rule_ids(&link.text).iter().filter(|(_, id)| !is_defined(id)) {
-                errors.push(format!("{}:{}: {target} does not define {id}", page.path, link.line));
-            }
-        }
+    for page in tree.0.iter().filter(|file| is_for_users(&file.path)) {
+        errors.extend(rule_ids(&page.text).into_iter().map(|(at, id)| {
+            format!("{}:{}: state the fact instead of {id}", page.path, line_of(&page.text, at))
+        }));
     }
     errors
 }
 
 #[test]
-fn every_link_to_a_rule_leads_to_its_section() {
-    assert_no_errors(&check_rule_links(SourceTree::load()));
+fn no_page_for_users_cites_a_rule() {
+    assert_no_errors(&check_rules_in_manual(SourceTree::load()));
 }
 
 #[test]
-fn a_link_to_the_wrong_section_is_detected() {
-    let rules = (RULES, "# Semantics\n## A\n**DM-1** DM-3\n### B\n**DM-2**\n## C\n**DM-3**");
-    let with = |text| check_rule_links(&SourceTree::of(&[rules, ("docs/a.md", text)]));
-    assert_no_errors(&with("DM-3 [DM-1, DM-2][semantics#a] [DM-3][semantics]"));
-    assert_error(&with("[DM-1 to\nDM-3][semantics#a]"), "a.md:2: semantics#a does not define DM-3");
-    assert_error(&with("[DM-1](reference/semantics.md#b)"), "does not define DM-1");
-    assert_error(&with("[DM-1][semantics#gone]"), "does not define DM-1");
-    assert_error(&with("[DM-4][semantics]"), "does not define DM-4");
+fn a_rule_in_a_page_for_users_is_detected() {
+    let with = |path| check_rules_in_manual(&SourceTree::of(&[(path, "UTF-8\nsee DM-1")]));
+    assert_error(&with("docs/guides/a.md"), "a.md:2: state the fact instead of DM-1");
+    assert_no_errors(&with("docs/internals/a.md"));
 }
 
 #[test]
 fn every_omitted_rule_has_a_reason() {
-    let tree = SourceTree::load();
-    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
-    assert_no_errors(&check_omitted_rules(page, differences, OMITTED_RULES));
+    let page = &SourceTree::load().get(RULES).unwrap().text;
+    assert_no_errors(&check_omitted_rules(page, OMITTED_RULES));
 }
 
 #[test]
 fn an_omitted_rule_without_a_reason_is_detected() {
-    let tree = SourceTree::load();
-    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
+    let page = &SourceTree::load().get(RULES).unwrap().text;
     let without = page.replace("**KV-5**", "KV-5");
-    assert_error(&check_omitted_rules(&without, differences, OMITTED_RULES), "KV-5 is missing");
-    let without = differences.replace("| MEM-18 |", "| x | MEM-18 |");
-    assert_error(&check_omitted_rules(page, &without, OMITTED_RULES), "MEM-18 is missing");
+    assert_error(&check_omitted_rules(&without, OMITTED_RULES), "KV-5 is missing");
     let excused = [OMITTED_RULES, &[("KV-6", "no reason")]].concat();
-    let errors = check_omitted_rules(page, differences, &excused);
-    assert_error(&errors, "KV-6: remove it from OMITTED_RULES");
+    assert_error(&check_omitted_rules(page, &excused), "KV-6: remove it from OMITTED_RULES");
 }
 
 #[test]
@@ -403,7 +382,7 @@ fn a_rule_without_a_test_is_detected() {
     assert_error(&with("// DM-1", &[]), "DM-2: no test");
     assert_error(
         &with("// DM-1 DM-2 DM-3", &[]),
-        "a.rs:1: docs/reference/semantics.md does not define DM-3",
+        "a.rs:1: tests/semantics.md does not define DM-3",
     );
     assert_no_errors(&with("// DM-1", &[("DM-2", "later")]));
     assert_no_errors(&with("// DM-1", &[("DM-*", "later")]));

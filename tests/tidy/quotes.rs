@@ -12,7 +12,7 @@ use super::{assert_error, assert_no_errors};
 const QUOTE_PREFIXES: [&str; 3] = ["script ", "rust ", "rust,ignore "];
 
 /// Pages that may name items that are not in this repository, such as those of other crates.
-const UNCHECKED_PAGES: &[&str] = &["docs/decisions/", "CHANGELOG.md"];
+const UNCHECKED_PAGES: &[&str] = &["CHANGELOG.md"];
 
 /// Checks that each code block that quotes a file matches consecutive lines of that file.
 fn check_quotes(tree: &SourceTree) -> Vec<String> {
@@ -60,6 +60,11 @@ fn check_names(tree: &SourceTree) -> Vec<String> {
             let item = name.chars().all(|c| word(c) || c == ':')
                 && (name.contains("::") || name.contains('_'))
                 && !name.starts_with('_');
+            // The variable of a setting is derived from the name of its field.
+            let field = name.strip_prefix("QUORATE_").map(str::to_lowercase);
+            if field.is_some_and(|field| known.contains(&*field)) {
+                continue;
+            }
             let gone = name.split(':').find(|part| !part.is_empty() && !known.contains(part));
             if let Some(gone) = gone.filter(|_| item) {
                 let place = format!("{}:{}", page.path, line_of(&page.text, at));
@@ -109,5 +114,5 @@ fn an_unknown_name_is_detected() {
     assert_error(&bad("docs/a.md", "| a |\n|---|\n| `other_name` |"), "a.md:3: other_name");
     assert_no_errors(&bad("docs/a.md", "`some_script`"));
     assert_no_errors(&bad("docs/a.md", "```text\n`other_name`\n```\n"));
-    assert_no_errors(&bad("docs/decisions/1.md", "`other::name`"));
+    assert_no_errors(&bad("CHANGELOG.md", "`other::name`"));
 }

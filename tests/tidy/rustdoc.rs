@@ -23,10 +23,7 @@ const INTERNALS_INDEX: &str = "docs/internals/README.md";
 const USER_FOLDERS: [&str; 3] = ["", "guides/", "reference/"];
 
 /// Pages for users that are not guides, with the reason.
-const REPORTS: &[(&str, &str)] = &[
-    ("etcd-clients", "it reports the results of scripts in the repository"),
-    ("performance", "it reports measurements, with images and scripts in the repository"),
-];
+const REPORTS: &[(&str, &str)] = &[("performance", "its commands name scripts in the repository")];
 
 /// Returns the first path in the repository that a line names. The tutorial's files are not there.
 fn repository_path(line: &str) -> Option<&str> {
@@ -84,7 +81,7 @@ fn check_guides(tree: &SourceTree, reports: &[(&str, &str)]) -> Vec<String> {
     }
     for file in tree.0.iter().filter(|file| file.path != INDEX) {
         let page = file.path.strip_prefix("docs/").and_then(|name| name.strip_suffix(".md"));
-        let Some(page) = page.filter(|page| !page.starts_with("decisions/")) else { continue };
+        let Some(page) = page else { continue };
         let (folder, name) = page.split_at(page.find('/').map_or(0, |at| at + 1));
         if folder == "internals/" && file.path != INTERNALS_INDEX {
             if !internals.links.iter().any(|link| link.target == format!("{name}.md")) {

@@ -1,7 +1,7 @@
 //! Measures the latency of single calls of locks, one at a time, with the shared session.
 //!
 //! - `acquire` and `release`: the caller does both with a free lock, and only one of them counts.
-//! - `next-invoice`: the handler of the README. It acquires a lock, gets a number, and puts the
+//! - `next-invoice`: a typical request handler. It acquires a lock, gets a number, and puts the
 //!   next number in the release.
 //! - `campaign`: a new candidate wins a free election, and makes its first fenced write. This
 //!   includes its session.

@@ -1,8 +1,8 @@
 //! The workload `soak`: overwrites random keys at full load, to show that nothing grows with time.
 //!
 //! The members compact automatically, with the default settings. Each interval prints a line of
-//! JSON, from which `soak_plot.py` draws a plot. `at_s` is the time since the store was filled. The
-//! memory is that of all members in this process, and the disk use is that of the first member.
+//! JSON. `at_s` is the time since the store was filled. The memory is that of all members in this
+//! process, and the disk use is that of the first member.
 
 use std::sync::Arc;
 use std::time::Instant;

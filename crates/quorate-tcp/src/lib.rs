@@ -174,8 +174,6 @@ mod pages {
     struct Readme;
     #[doc = include_str!("../../../docs/tutorial.md")]
     struct Tutorial;
-    #[doc = include_str!("../../../docs/guides/administration.md")]
-    struct Administration;
     #[doc = include_str!("../../../docs/guides/clients.md")]
     struct Clients;
     #[doc = include_str!("../../../docs/guides/data-model.md")]

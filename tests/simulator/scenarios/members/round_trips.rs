@@ -141,7 +141,7 @@ fn cost_of(took: Duration) -> Cost {
     (nanos(took) / round_trip, rest / nanos(SYNC))
 }
 
-/// The example of the README.
+/// A request handler that increments a number under a lock.
 pub(super) async fn next_invoice(store: Store) -> Result<()> {
     let (guard, _) = store.lock("customer").acquire().then(store.get("customer")).await?;
     guard.release().then(store.put("customer", "1")).await.map(drop)

@@ -20,6 +20,34 @@
 //! Storage detects corrupt bytes by their checksums. A restore nevertheless treats its input as
 //! untrusted: it checks order, bounds and the consistency of the parts, and never allocates memory
 //! for data that it has not read.
+//!
+//! # What a restore checks
+//!
+//! A state is corrupt if it violates one of these conditions, and unsupported if its format is
+//! unknown. Nothing may follow the end of the stream.
+//!
+//! | part | condition |
+//! |---|---|
+//! | index, term, configuration | They equal those in the file's header. The index is below 2^62. |
+//! | members | They have the roles of the configuration. A removal can be unfinished. |
+//! | dedup window | Its member has the same incarnation. It has at most 65,536 slots. |
+//! | lease clock | It is at most 2^62 ms. Its last tick is from no later term than the state. |
+//! | lease | The id is not 0. The TTL is 1 to 9,000,000,000,000 ms. |
+//! | | `until` is at most the clock plus the TTL. The grant is not after the state's index. |
+//! | tied lease | The lease exists, and each listed process has such a lease. |
+//! | attributes | A key has at most 1 KiB, a value 64 KiB, and all together 4 MiB. |
+//! | client origins | There are at most 4,096, each with at most 256 slots. |
+//! | | A name has 1 to 255 bytes. The last use is not after the state's index. |
+//! | | The last use is not before the id either, unless the client has chosen the id. |
+//! | revision | It is 1 to 2^62 - 1, and not below the compacted revision. |
+//! | unfinished command | A step has 1 to 5,000 changes. The steps do not complete the command. |
+//! | record | Its revision is at least 2, and at most the revision of the store. |
+//! | put | Its create revision is at least 2, and at most its revision. |
+//! | live key with a lease | The lease exists. The key begins with its scope, and is longer. |
+//!
+//! After the compacted revision, a put of a live key has the same create revision and the next
+//! version. Any other put has version 1, and its own revision as the create revision. A tombstone
+//! deletes a live key.
 
 use std::fmt;
 use std::ops::Range;

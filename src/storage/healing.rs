@@ -11,6 +11,9 @@
 //! | `data/unmerged.aside-<cluster>` | those files may have writes that the cluster lacks |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
 //!
+//! A node with the marker `copy` waits longer for its place in the cluster. With `diverged-<id>` it
+//! does not serve its state, and with `forked-<id>` it does not open.
+//!
 //! Each file is renamed within its own directory, because the log may be on another disk. Only one
 //! set of set-aside files is kept for each cluster. A newer set may replace an older set, because a
 //! quorum of that cluster has all committed entries of both sets. An *unmerged* set is the

@@ -27,6 +27,9 @@
 //! Small batches rewrite the last sector again and again. If the disk loses that sector, it also
 //! loses the synced end stored there. Each batch therefore ends with an extra, empty sector that
 //! repeats the synced end.
+//!
+//! If a disk loses the whole end of the log without an error, no sector remains to prove the loss.
+//! That looks like a torn write.
 
 use crate::base::codec::checksum;
 

@@ -14,6 +14,10 @@
 //!
 //! A response also counts for all earlier rounds, because those began even earlier. It never counts
 //! for a later round, so the number of a round is never used twice (R6).
+//!
+//! The leader's response lists its voters, so a reader with an outdated list counts correctly, and
+//! reads continue during a change of the voters. The price of step 4 is that reads fail together
+//! with the writes if such a follower is cut off while no other can commit its entries.
 
 use std::collections::VecDeque;
 

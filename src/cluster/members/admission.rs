@@ -32,6 +32,9 @@
 //! - Both histories have the same terms. The member then applies the other history until the next
 //!   state check.
 //! - It was removed meanwhile, or is too corrupt to open.
+//!
+//! A boot id has a random part, because the count of boots repeats after a directory is restored.
+//! The cluster would otherwise take new writes for repeats, and return the responses of old ones.
 
 use std::time::Duration;
 

@@ -10,6 +10,9 @@
 //! Each follower sends a [`LinkReport`] at least once per election timeout. Times are counted in
 //! ticks and in *periods* of an election timeout, so a pause of this process does not look like a
 //! fault of a link.
+//!
+//! The leader judges a stall, because a follower does not notice that a large write which it has
+//! forwarded blocks its own acknowledgements.
 
 use std::time::Duration;
 

@@ -15,6 +15,10 @@
 //!
 //! An early election is safe, because no guarantee rests on the election timeout. The timeout only
 //! protects a working leader from being replaced, and pre-vote keeps that protection.
+//!
+//! The reports name the last entry of each log, so the first candidate can win. With five voters,
+//! two witnesses can both campaign if a third is unreachable. The vote can then split, and the
+//! timeouts apply.
 
 use std::cmp::Reverse;
 

@@ -20,6 +20,9 @@
 //! room, and fail only if the [`DiskShortage`] lasts. New data waits in the driver's write queue.
 //! A write that has passed that queue waits among the pending writes (`writes.rs`).
 //!
+//! That wait counts from the start of the shortage, and not for each write. So a disk that stays
+//! full delays the callers only once.
+//!
 //! Reports are repeated with every tick, and expire after an election timeout. The cluster
 //! therefore resumes automatically when there is room again.
 

@@ -8,7 +8,7 @@
 //!
 //! The header has a fixed length. So the caller's thread can encode the command, and the node fills
 //! in the header later, when it proposes the command. The restriction is optional
-//! (`restriction.rs`).
+//! (`restriction.rs`). The node is not 0, and the watermark is at most the sequence.
 //!
 //! The format number applies to the header, the command and the restriction. A member that skipped
 //! an unknown field would silently diverge from the members that apply it, so every new field or

@@ -14,7 +14,9 @@
 //!   <directory>~reserved           the next job is for other consumers, from format 2 on
 //! ```
 //!
-//! The keys that begin with "~" describe the queue, and not its jobs.
+//! The keys that begin with "~" describe the queue, and not its jobs. `~worker/` and `~slots/` are
+//! attached to the lease in their name, and `~reserved` to the lease of any worker. `~paused` and
+//! `~reserved` have empty values, and an empty result has no key.
 
 use std::fmt;
 

@@ -6,7 +6,10 @@
 //!   provided that its remaining records fit on the disk.
 //! - If there are many small files, the smallest neighbors are merged.
 //!
-//! A rewrite that fails changes nothing, and does not fail the snapshot.
+//! The constants below limit how much one snapshot rewrites, and say when files are too many.
+//!
+//! A rewrite that fails changes nothing, and does not fail the snapshot. A file with a value that
+//! cannot be read stays until that value is repaired or freed.
 
 use std::ops::Range;
 use std::sync::Arc;

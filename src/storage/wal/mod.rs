@@ -38,6 +38,9 @@
 //! one with a *seal* record. If the next segment cannot be created, because the disk is full or no
 //! file descriptor is free, the full segment grows until that is possible.
 //!
+//! Some operating systems cannot rename an open file, so the new segment is closed for its rename.
+//! If no file descriptor is free to open it again, the log accepts no records until a retry works.
+//!
 //! `release` turns old segments into spare files, which later segments overwrite from the start.
 //! Syncs of a reused file are faster, because its blocks exist already and the file system has no
 //! metadata to write. Old records in a reused file cannot be mistaken for new ones, because each

@@ -321,14 +321,8 @@ pub(super) struct Segment {
 /// One step of unused space, the *reserve*, is always kept after the records. A full disk is
 /// therefore noticed while the log can still store small entries, such as lease renewals.
 ///
-/// Measured on ext4: the median time to append and sync entries of 300 bytes.
-///
-/// | file | 1 entry per sync | 64 entries per sync |
-/// |---|---|---|
-/// | each sync extends the file | 189 us | 265 us |
-/// | filled with zeros in steps of 1 MiB | 134 us | 158 us |
-/// | filled with zeros in steps of 4 MiB | 141 us | 159 us |
-/// | reused | 129 us | 142 us |
+/// A sync that extends the file must also write the metadata of the file system. With steps of
+/// this size, few syncs do so, and larger steps make the others no faster.
 const ALLOCATION_STEP_BYTES: u64 = 1 << 20;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -458,9 +452,8 @@ impl Segment {
     /// Makes all added records durable, with one sync.
     ///
     /// The sync writes only one contiguous range if possible, because each additional range costs a
-    /// disk request: rewriting the header in every sync made a sync of 300 bytes a third slower.
-    /// The header is therefore rewritten only when the file has grown: once the new length is
-    /// durable, the next sync records it in the header.
+    /// disk request. The header is therefore rewritten only when the file has grown: once the new
+    /// length is durable, the next sync records it in the header.
     pub(super) fn sync(&mut self) -> Result<()> {
         let (offset, bytes) = self.writer.finish();
         let reached = offset + bytes.len() as u64;

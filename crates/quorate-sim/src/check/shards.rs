@@ -1,4 +1,6 @@
 //! Checks the owners of shards, and their writes, against the reference model.
+//!
+//! Each shard has one owner at a time, and only that owner writes.
 
 use std::collections::BTreeMap;
 

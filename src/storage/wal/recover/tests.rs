@@ -34,9 +34,8 @@ fn an_index_that_no_log_reaches_is_rejected() {
     assert!(added.is_err());
 }
 
-/// A bug in an earlier version: recovery rejected the log after a new leader had replaced
-/// entries 24 to 39 right after a rotation. The segments before the rotation were released
-/// because of a snapshot at 40 or later.
+/// A new leader replaces entries 24 to 39 right after a rotation. A snapshot at 40 or later then
+/// releases the segments before the rotation. Recovery must accept that log.
 #[test]
 fn entries_of_released_segments_may_have_been_replaced() {
     let mut log = log();
@@ -64,9 +63,8 @@ fn a_term_is_not_lost_while_its_entries_are_there() {
     assert_eq!(log.hard_state(), raised);
 }
 
-/// A bug that the fuzz target `wal_scan` found: recovery accepted a segment that began with an
-/// older log start than the segment before it. It had no other records, so it was replaced. The
-/// new segment then did not match the previous one.
+/// Recovery rejects a segment that begins with an older log start than the segment before it, even
+/// if it has no other records. Its replacement would not match the previous segment.
 #[test]
 fn log_starts_ascend_and_each_segment_repeats_the_current_one() {
     let mut log = log();

@@ -88,8 +88,8 @@ fn a_zeroed_sector_with_synced_records_is_detected() {
     assert!(error.to_string().contains("was synced"), "{error}");
 }
 
-/// A bug that a review found: a power failure destroys the end of a record, which consists of
-/// zeros. After a second power failure, an empty sector is in that place and completes the record.
+/// A power failure destroys the end of a record, which consists of zeros. After a second power
+/// failure, an empty sector is in that place. It must not complete the record.
 #[test]
 fn later_writes_do_not_complete_a_truncated_record() {
     let disk = MemoryDisk::new();

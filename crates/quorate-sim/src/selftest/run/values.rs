@@ -1,4 +1,8 @@
 //! Runs in which most values are on disk: their settings, faults, backups and final checks.
+//!
+//! Half of the seeds have such a run, or all with `--values-on-disk`. In the end, each member must
+//! have repaired its history files, removed the unused ones, and evicted the values beyond its
+//! budget. A member is exempt if it has a corrupt value of which no member has a copy.
 
 use std::sync::Arc;
 use std::time::Duration;

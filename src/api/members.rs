@@ -23,7 +23,8 @@ use crate::state_machine::{Command, CommandResponse, EncodedCommand, InviteComma
 /// With the [autopilot](crate::Config::autopilot), replicas join, move and heal without any of
 /// these calls. Every member accepts every call. The cluster carries out one change at a time, and
 /// a call returns when its change is complete. Writes continue meanwhile.
-/// [Operations](crate::guides::operations) has a recipe for each task.
+/// [Operations](crate::guides::operations) shows how to restart, grow and shrink a cluster, and
+/// [recovery](crate::guides::recovery) what to do after a failure.
 ///
 /// ```
 /// use quorate::members::MemberRole;

@@ -136,6 +136,10 @@ impl OpenSession {
     /// - A forked child keeps the sockets of the dead process.
     /// - A proxy, such as the sidecar of a service mesh, accepts connections for the dead process.
     ///
+    /// haproxy, nginx, Traefik, Envoy, socat, stunnel and systemd-socket-proxyd all hide a crash in
+    /// this way. If such a proxy stops, the healthy process behind it appears to have crashed. So
+    /// exclude quorate's ports from the proxy, or do not use this option.
+    ///
     /// **A firewall or a proxy can fake the evidence, so the session can end at any time while this
     /// process runs.** [Fenced writes](crate::lock::LockGuard::store) and tokens stay safe. But
     /// [`Session::valid_until`] and the same method of guards never return a time in the future.

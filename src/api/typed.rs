@@ -382,6 +382,8 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Writes an owned or borrowed `value` under `key`: see [`Put`].
     ///
+    /// If `value` is an `Arc<T>`, borrow it as `&*value`, because `&value` does not compile.
+    ///
     /// Once a typed read has found [unknown fields](Self#unknown-fields) in the key, the put keeps
     /// them. If that is ambiguous, or if the value cannot be encoded, the put fails with
     /// [`is_invalid`](crate::Error::is_invalid), and nothing is written.

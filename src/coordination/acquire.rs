@@ -28,6 +28,10 @@ use crate::error::Result;
 /// has come. To keep the position in a loop with `select!`, create the request before the loop and
 /// poll it by `&mut`. Options have no effect after the first poll.
 ///
+/// The queue keeps its order. So under overload, each caller reaches the front just as it gives up,
+/// also with a semaphore. A short timeout helps only against a small overload. Limit the waiting
+/// callers of each process instead, and refuse further requests immediately.
+///
 /// ```
 /// # futures_executor::block_on(async {
 /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
@@ -296,6 +300,9 @@ impl<R> Acquire<R> {
     /// The default is 10 s. A TTL below the [minimum](crate::lease::OpenSession) is raised to the
     /// minimum. The TTL does not limit how long a living process holds the guard. Each distinct TTL
     /// needs another shared session, so do not compute one for each request.
+    ///
+    /// A caller that dies while it waits keeps its position, so it also delays the later callers
+    /// for up to one TTL.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.call.change_options(|request| request.session.ttl = Some(ttl));
         self

@@ -35,6 +35,9 @@ use crate::mvcc::{Event, KeyValue, Query, RangePage};
 ///
 /// A thread that writes to the store can also wake the consumer, so the waker must not block.
 ///
+/// A watcher covers only keys, not leases or the Raft leader. To follow the members of the cluster,
+/// use `Members::watch`.
+///
 /// Dropping the watcher ends it.
 ///
 /// ```

@@ -71,6 +71,9 @@ impl DoubleBarrier {
     /// opened for the others. The entry of a rejected participant remains for a short time. Other
     /// participants that enter during this time may be rejected too.
     ///
+    /// If the store is at its quota, the last participant cannot open the barrier. It fails with
+    /// `NoSpace`, and the others keep waiting.
+    ///
     /// # Errors
     ///
     /// - [`Conflict`](ErrorKind::Conflict) if the barrier is full. It stays full until all

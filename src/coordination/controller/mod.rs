@@ -146,6 +146,9 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     /// work receives then has its fence, and the controller stops with its role. With a handle that
     /// has no fence, the controller runs until it is dropped or [stopped](RoleHandle::stop).
     ///
+    /// Create the cache outside the work of `lead`. Every replica then keeps its cache current, so
+    /// a new leader starts immediately.
+    ///
     /// The work is an async closure, like [that of a role](crate::role::RoleLoop#the-work). The
     /// controller fails with [`is_invalid`](Error::is_invalid) if `holder` belongs to another node
     /// or client than the cache.

@@ -103,6 +103,8 @@ impl Leadership {
 
     /// Gives up the leadership, and returns whether the candidate was still the leader.
     ///
+    /// Unlike the release of a lock, the call cannot commit a final write.
+    ///
     /// The leadership is lost as soon as the call starts, even if it fails. After a successful
     /// call, further ones have no effect and return `false`. If the work of
     /// [`lead`](super::Election::lead) then returns `Ok`, its loop ends, unless the work was asked

@@ -210,6 +210,8 @@ macro_rules! claim_options {
         /// Counts a job as failed if its claim has not ended after `limit`. `limit` must be above
         /// zero.
         ///
+        /// The limit starts at the claim, so it includes the delivery of the job to the worker.
+        ///
         /// By default there is no limit, so a job that hangs is held as long as its process runs. A
         /// long job can [extend](crate::queue::Job::extend) its limit.
         pub fn time_limit(self, limit: Duration) -> Self {

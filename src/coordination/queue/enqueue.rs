@@ -72,6 +72,9 @@ impl<T: ?Sized> Queue<T> {
 /// After an error whose outcome is [`Unknown`](crate::WriteOutcome::Unknown), the job may have been
 /// added. With an [`id`](Self::id), it is safe to repeat the request.
 ///
+/// At the quota, the request fails with `NoSpace` even if the job is a duplicate or would replace a
+/// waiting job. So that error does not prove that the job is missing from the queue.
+///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let jobs = store.queue("mail");

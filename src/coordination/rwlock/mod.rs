@@ -26,6 +26,9 @@ use crate::error::Result;
 /// together. The lock is not re-entrant, not even for readers: a reader that acquires it a second
 /// time deadlocks if a writer has requested it in between.
 ///
+/// A paused reader can lose the lock to a writer. To detect that, read with a `txn` of the guard's
+/// store, which then fails. Plain reads are not fenced.
+///
 /// As with a [`Lock`](crate::lock::Lock), write the protected data through [`LockGuard::store`], or
 /// send the token to the system that stores the data. [`Acquire`] describes the options and the
 /// errors of all four requests.

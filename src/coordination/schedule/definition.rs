@@ -108,6 +108,10 @@ impl Schedule {
     /// sixth field in front has the seconds. The [guide](crate::guides::schedules#cron-patterns)
     /// describes the syntax, and the changes of summer time.
     ///
+    /// Sunday is 0 or 7. A step can have a start: `2/5 * * * *` is due every five minutes, from
+    /// minute 2 of each hour. A member needs the feature too, or it raises no alarm for the overdue
+    /// or skipped runs of a pattern.
+    ///
     /// ```no_run
     /// # fn example(jobs: quorate::queue::Queue) {
     /// use quorate::schedule::Schedule;

@@ -123,6 +123,9 @@ impl Schedules {
     /// that this build cannot read, is replaced. The schedule is then new: it is not paused, and
     /// its counts start at 0.
     ///
+    /// Unlike a runner, this call and [`resume`](Self::resume) trust the wall clock immediately. So
+    /// even a brief jump of that clock can move the cursor into the future.
+    ///
     /// A runner that was given another definition replaces this one only when it starts again, and
     /// raises an [alarm](crate::alarm::AlarmKind::ScheduleReplaced) until then.
     ///

@@ -171,6 +171,10 @@ impl Shards {
     /// Each worker needs its own name. A newer worker with the same name replaces the older one in
     /// the assignment. So the other workers keep their shards when a worker restarts.
     ///
+    /// A worker that restarts after a crash regains its shards when its old session expires. An
+    /// idle worker writes only the renewals of its session, but each worker watches the owners of
+    /// all shards.
+    ///
     /// The loop ends only after a [stop](RoleLoop::until) or with an error. It can fail with the
     /// errors of [`Shards`] and of a [`RoleLoop`], but never with an error of the work.
     pub fn run<F, E>(

@@ -344,7 +344,8 @@ impl Inbox {
     ///
     /// The kernel does both when a process dies. The members then replace a dead Raft leader at
     /// once, and end the sessions that [end on a crash](crate::lease::OpenSession::end_on_crash).
-    /// Without these reports, they wait for their timeouts.
+    /// Without these reports, they wait for their timeouts. A proxy accepts connections for a dead
+    /// process, so behind a proxy, replacing a crashed Raft leader takes the election timeout.
     ///
     /// `ended_at` is when the connection ended. With it, the node does not blame a later process of
     /// the peer. Call this for each refused attempt until the peer is connected again. A timeout, a

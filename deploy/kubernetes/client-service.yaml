@@ -1,4 +1,5 @@
 # The endpoint of clients: a DNS name with the address of each ready pod.
+# It has no address while the cluster has no quorum, or while the service of no pod is ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,5 @@
 # The replicas of a service that embeds quorate. docs/guides/kubernetes.md describes what it must provide.
+# After you edit the manifests, `validate.sh` checks them with a real API server.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -59,6 +60,7 @@ spec:
               memory: 512Mi
             # The node takes a third of the memory as its budget. The processor has no limit,
             # because Linux enforces one by pausing all threads, also those that commit the writes.
+            # If your namespace requires such a limit, set it well above the highest use.
             limits:
               memory: 512Mi
           env:

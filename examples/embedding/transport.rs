@@ -1,4 +1,9 @@
 //! Carries the envelopes of the members in gRPC streams, over the port of the service.
+//!
+//! Each peer gets one stream for each lane, with its own connection. The transport has two limits:
+//!
+//! - If a DNS name has several addresses, it reaches only one. So list every replica in `seeds`.
+//! - It reports no broken connections, so the members notice a crash after an election timeout.
 
 use std::collections::HashMap;
 use std::io;

@@ -201,6 +201,10 @@ define_config! {
     /// Sets how long a call must take to be logged as
     /// [slow](crate::guides::administration#slow-calls). The threshold also applies to the clients
     /// of this member. Default: 500 ms. With zero, no call is logged as slow.
+    ///
+    /// Of a call that waits on purpose, such as `acquire` or `claim`, only the individual reads and
+    /// writes count. The time in which a newly started node waits for a quorum or catches up does
+    /// not count. A client knows only the total time, and its member logs the stages.
     slow_call_threshold(Duration): Duration = ms(500), range (ms(0), Duration::MAX);
 
     /// Sets the number of voters of the cluster. Further replicas are standbys.
@@ -221,6 +225,9 @@ define_config! {
     /// Set `false` for each replica without a persistent volume. Such a replica serves all calls,
     /// and its loss never affects the quorum. It cannot bootstrap a cluster. A voter that restarts
     /// with `false` keeps its vote until a standby can take it. Default: `true`.
+    ///
+    /// After an orderly stop, such a replica stays in the list of members for
+    /// [`remove_after`](Self::remove_after), but causes no alarm.
     may_vote(bool): bool = true;
 
     /// Sets how strongly the cluster prefers this replica as a voter and as the Raft leader.
@@ -231,6 +238,12 @@ define_config! {
     /// The other replicas still step in after a failure. The votes and the leadership return when
     /// a replica has been stable for [`promotion_delay`](Self::promotion_delay), or for longer if
     /// it fails repeatedly. Without the [autopilot](Self::autopilot), only the leadership moves.
+    ///
+    /// These limits remain:
+    ///
+    /// - A member keeps the failure counts of the others only in memory, so a restart resets them.
+    /// - A loss of up to a tenth of the messages can take half a minute to show, and a preferred
+    ///   member with such a loss can regain its role.
     ///
     /// The value may change with each start. It does not affect the
     /// [elections](crate::Store::election) of your application. Default: 0.

@@ -32,6 +32,10 @@ const BACKLOG: u32 = 4_096;
 /// The port starts two threads, unless [`with_runtime`](crate::with_runtime) passes it a runtime.
 /// It closes when the node stops.
 ///
+/// A TLS handshake may take 5 seconds. Up to 2,048 handshakes can be pending, or a quarter of the
+/// limit of open files if that is less. A further one displaces the oldest handshake of the IP
+/// address that has the most.
+///
 /// ```no_run
 /// use quorate::{Access, KeyRange};
 ///

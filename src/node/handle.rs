@@ -65,17 +65,47 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// # }
 /// ```
 ///
+/// # Memory for other members and clients
+///
+/// The budget `Config::memory_bytes` limits these buffers. Each buffer always admits one message
+/// of any allowed size.
+///
+/// | buffer | without a budget | part of the budget | beyond the limit |
+/// |---|---|---|---|
+/// | entries for a catch-up | all during a transfer | 1/2 | another snapshot follows |
+/// | appends in flight | `max_inflight_appends` for each follower | 1/8 in all | entries wait |
+/// | the bulk queue of `quorate-tcp` | 72 MiB for each member | 1/4 | envelopes are dropped |
+/// | received envelopes | 64 MiB | 1/4 | the senders repeat them |
+/// | uncommitted entries | 64 MiB | 1/4 | the senders repeat them |
+/// | pieces of large messages | 64 MiB for each member | 1/4 | the oldest are dropped |
+/// | entries that wait for a value on the disk | 64 MiB | 1/4 | the member takes no entries |
+/// | a snapshot transfer or a repair | three envelopes | the same | the receiver asks for more |
+/// | responses to repeat for clients | 64 MiB | 1/4, at least 8 MiB | the oldest are dropped |
+/// | chunks and pages of events | 1 MiB for each client | 1/8 in all | they get smaller |
+/// | large responses; large requests | one for each client | 1/4 each | clients take turns |
+/// | a result for the CLI | 32 MiB | 1/4 | an overview is incomplete, and a query fails |
+///
+/// The bulk queue, the received envelopes and the uncommitted entries each get at least
+/// `max_pending_bytes` plus four times `max_message_bytes`. The budget does not cover the watchers
+/// and waiting calls of a client, or its unread input of up to 1 MiB.
+///
 /// # Log events
 ///
 /// A node logs through the crate `tracing`: changes of its state at the level `info`, such as a new
 /// Raft leader, and what needs attention at `warn` and `error`. Of single requests, it logs only
 /// the [slow](crate::guides::administration#slow-calls) and the administrative ones.
 ///
+/// An event is one line: control characters in names and errors appear as escapes. Until the node
+/// knows its cluster, its events have the cluster id 0. The consensus library logs with the target
+/// `quorate::raft`, mostly at the level `debug`.
+///
 /// # Metrics
 ///
 /// With the feature `metrics`, a node publishes its metrics once a second through the crate
 /// `metrics`, and for the last time when it ends. The application installs the recorder, before or
 /// after it opens the node. The recorder runs on a thread of the node, so it must not block.
+/// The histograms have an error of up to 7%. The histogram of job attempts ends at 73 minutes, and
+/// records longer attempts as about 70.
 /// A [guide](crate::guides::metrics) lists all log events and metrics.
 #[derive(Clone)]
 #[doc(alias("EtcdServer", "embed"))]
@@ -182,7 +212,7 @@ impl Node {
     ///
     /// The errors of [`bootstrap`](Self::bootstrap) and of [`Backup::read`]. After the latter,
     /// nothing has changed. The call also fails as [`is_invalid`](Error::is_invalid) if the wall
-    /// clock is [implausible](crate::guides::backup_files#restoring-twice).
+    /// clock is [implausible](crate::guides::backups#restoring-twice).
     #[doc(alias("snapshot restore", "restore"))]
     pub fn bootstrap_from(&self, backup: impl AsRef<Path>) -> Bootstrap {
         Bootstrap::new(&self.store(), absolute(backup.as_ref()).map(Some))
@@ -374,7 +404,8 @@ impl Node {
     ///
     /// The calling thread writes and syncs a temporary file, and then renames it to `path`, where
     /// it replaces any existing file. The directory must exist. Only the owner of the file can read
-    /// it. With [`Config::vfs`] the backup is written to that file system.
+    /// it. With [`Config::vfs`] the backup is written to that file system. An interrupted backup
+    /// can leave a `.part` file, which you can delete.
     ///
     /// A cluster that starts from the backup has all live keys with their leases, and each lease
     /// keeps its remaining time. Its revision jumps ahead with the wall clock, and all earlier

@@ -2,6 +2,8 @@
 //!
 //! A renewal keeps the authorities, so old and new files work together, and can be replaced in any
 //! order. Only a rotation replaces them.
+//!
+//! A renewal asks for confirmation. A replaced file keeps its owner and its mode.
 
 pub(crate) mod rotation;
 

@@ -1,4 +1,9 @@
 //! The HTTP endpoints of etcd: `/health`, `/livez`, `/readyz`, `/version` and `/metrics`.
+//!
+//! A member whose disk is full fails `/health` and `/readyz` if a quorum has room, so that a
+//! balancer avoids it. `/health?exclude=NOSPACE` and `/readyz?exclude=disk_space` ignore that.
+//! The alarm `CORRUPT` fails both too, but stops no writes, and cannot be raised or disarmed by
+//! hand.
 
 use std::sync::Arc;
 

@@ -7,6 +7,10 @@
 //! A single-member cluster accepts requests right after the restore, and never joins another
 //! cluster. So its first start fails if `initial-cluster` now names other members. A directory
 //! restored by etcd's own tools only causes a warning.
+//!
+//! It is enough to restore one member, and to start the others with empty directories. The input
+//! can also be a backup of the library, or with `--skip-hash-check` a copy of etcd's
+//! `member/snap/db`. The alarm `NOSPACE` survives a restore.
 
 pub(crate) mod convert;
 mod etcd_directory;

@@ -1,4 +1,7 @@
 //! Publishes the metrics of queues. `driver/queue_samples.rs` bounds their number.
+//!
+//! The queues beyond that number are added up under an empty `queue`, without
+//! `quorate_queue_paused` and `quorate_queue_oldest_ready_seconds`. The alarms cover all queues.
 
 use metrics::{Key, Label, Recorder};
 

@@ -7,6 +7,9 @@
 //! the member that serves the compaction stores that hash in an attribute, if it has reported one.
 //! So all members report the same hash. Hashing during each compaction, as etcd does, would make
 //! every member read all values from its disk.
+//!
+//! A hash reads all values twice, and slows down while clients write. So a large store needs a
+//! longer `--command-timeout` in `etcdctl`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

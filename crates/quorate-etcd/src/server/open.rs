@@ -1,4 +1,20 @@
 //! Opens the node: it bootstraps a cluster, joins one, or continues with its data.
+//!
+//! A member without data asks the other members of `initial-cluster`. If they have a Raft leader,
+//! it takes the place that has its peer URLs. Otherwise `initial-cluster-state` decides. With
+//! `new`, it bootstraps a cluster once all members of the list have answered that they are empty.
+//! With `existing`, it never bootstraps, and fails after 60 election timeouts.
+//!
+//! A member with `new` and no other member in its list cannot ask. So it listens for two election
+//! timeouts first, and exits with 1 if a member of an existing cluster asks for it by name. It
+//! still bootstraps a second, empty cluster in these cases:
+//!
+//! - The other members are down, or cannot reach it in time.
+//! - It was removed, or its name or token has changed.
+//! - None of `listen-peer-urls`, `initial-advertise-peer-urls` and `initial-cluster` is set.
+//!
+//! Members with different values of `initial-cluster-token` do not join each other. The token does
+//! not count in the state `existing`, or after a restore.
 
 use std::fs;
 use std::io::{self, ErrorKind};

@@ -9,6 +9,9 @@
 //!
 //! The final slash makes a directory with its contents one range, which one watcher reads in order.
 //! Clients of v3 can write anything to these keys, so reading accepts any key and any value.
+//!
+//! These keys count for the quota, and snapshots contain them. etcd's `--experimental-enable-v2v3`
+//! has a different layout, so copy such data with a v2 client.
 
 use std::fmt;
 

@@ -13,6 +13,24 @@
 //!   permission for a snapshot and its status as soon as the user `root` has the role `root`.
 //! - A new password has 1 to 72 bytes, and a name up to 1,000. A user or a role takes up to 64 KiB,
 //!   and all together 3 MiB.
+//!
+//! While authentication is on, the calls need these rights:
+//!
+//! | call | needs |
+//! |---|---|
+//! | read, watch, condition | to read the whole range |
+//! | put, delete | to write the whole range; also to read it, for `prev_kv` |
+//! | transaction | what all its conditions and operations need, in both branches |
+//! | put with a lease, renewal, revocation | to write all keys of the lease |
+//! | lock or campaign `name` | to read and write the prefix `name/` |
+//! | `auth status` | no user |
+//! | lease grant, `endpoint status`, list of members or alarms | any user |
+//! | compaction, other maintenance, changes of members | the role `root` |
+//! | the rest of the Auth service | the role `root`; a user can read its own record and roles |
+//!
+//! A write is checked at its position in the log, and a change of the members before it starts.
+//! An `etcdctl` from before March 2026 sends no user for `endpoint --cluster`, so it needs all
+//! members in `--endpoints`.
 
 mod authenticator;
 mod caller;

@@ -90,7 +90,8 @@
 //! - Restart members without losing the quorum: [`Members::may_stop`](members::Members::may_stop)
 //! - Find out what is wrong: [`Status::obstacle`], [`Node::alarms`], [`alarm`]
 //!
-//! [Operations](guides::operations) has a recipe for each task.
+//! [Operations](guides::operations) has the planned tasks, and [recovery](guides::recovery) the
+//! steps after a failure.
 //!
 //! **Write**
 //!

@@ -297,7 +297,7 @@ impl DiskState {
         self.syncs.sync_time().max(self.overdue_since.map_or_default(hung_for))
     }
 
-    /// Returns the room that a majority of the members has.
+    /// Returns the room that a majority of the voters has.
     pub fn majority_room(&self, cx: &Context) -> DiskRoom {
         reported_room(cx, self.majority)
     }
@@ -350,7 +350,7 @@ impl DiskState {
             DiskRoom::Renewals => "this member cannot save its new values in a snapshot",
             DiskRoom::Cleanup => "the disk of this member is nearly full",
             DiskRoom::Data if self.majority_room(cx) == DiskRoom::Data => return None,
-            DiskRoom::Data => "no majority of the members has room on its disk",
+            DiskRoom::Data => "no majority of the voters has room on its disk",
         })
     }
 

@@ -192,15 +192,13 @@ fn defined_rules(page: &str) -> BTreeSet<String> {
 }
 
 fn check_rules(tree: &SourceTree, untested: &[(&str, &str)]) -> Vec<String> {
-    let Some(page) = tree.get(RULES) else {
-        return Vec::new();
-    };
-    let known = defined_rules(&page.text);
+    let known = defined_rules(&tree.get(RULES).unwrap().text);
     let mut errors = Vec::new();
     let mut tested: BTreeMap<String, String> = BTreeMap::new();
     for file in tree.0.iter().filter(|file| file.is_rust() || file.path.starts_with("tests/")) {
-        if file.path.starts_with("tests/tidy") {
-            continue; // these tests contain invented rules
+        // The tests in that folder contain invented rules.
+        if file.path.starts_with("tests/tidy") || file.path == RULES {
+            continue;
         }
         for (at, id) in rule_ids(&file.text) {
             let line = line_of(&file.text, at);

@@ -8,11 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::queue::CallEnd;
-use crate::api::{Codec, Json, KeyValue, Typed, TypedStore};
+use crate::api::{Codec, Json, KeyValue, Typed, TypedStore, decode_text};
 use crate::base::sync::Mutex;
 use crate::coordination::role::Contained;
 use crate::error::Result;
-use crate::mvcc::decode_text;
 
 /// A key that a [`Controller`](super::Controller) reconciles, as its cache has it at the call.
 ///

@@ -58,6 +58,8 @@ if [ -n "${HIQLITE:-}" ]; then
   cargo build --release --quiet --locked --manifest-path "$HERE/hiqlite/Cargo.toml" \
     --target-dir "$target/interop/hiqlite-load"
   hiqlite=("" --sync)
+  # Its program cannot tell a disturbed round, so the rounds of the others must count too.
+  table+=(--others inf)
 fi
 
 # Waits until other processes use fewer than $ALONE cores for a second.

@@ -50,6 +50,10 @@ fn check_names(tree: &SourceTree) -> Vec<String> {
         sources.flat_map(|file| file.text.split(|c: char| !word(c))).collect();
     let scripts = tree.0.iter().filter(|file| file.path.starts_with("tests/scripts/"));
     known.extend(scripts.filter_map(|file| file.path.rsplit('/').next()));
+    // The code derives the names of variables. A test of `quorate-tcp` checks this table of them.
+    let settings = tree.get("docs/reference/settings.md").map(|page| Page::parse(&page.text).rows);
+    let variables = settings.iter().flatten().map(|cells| cells[1].trim_matches('`'));
+    known.extend(variables.filter(|name| name.starts_with("QUORATE_")));
     let mut errors = Vec::new();
     for page in tree.0.iter().filter(|file| is_page(&file.path)) {
         if UNCHECKED_PAGES.iter().any(|free| page.path.starts_with(free)) {
@@ -60,11 +64,6 @@ fn check_names(tree: &SourceTree) -> Vec<String> {
             let item = name.chars().all(|c| word(c) || c == ':')
                 && (name.contains("::") || name.contains('_'))
                 && !name.starts_with('_');
-            // The variable of a setting is derived from the name of its field.
-            let field = name.strip_prefix("QUORATE_").map(str::to_lowercase);
-            if field.is_some_and(|field| known.contains(&*field)) {
-                continue;
-            }
             let gone = name.split(':').find(|part| !part.is_empty() && !known.contains(part));
             if let Some(gone) = gone.filter(|_| item) {
                 let place = format!("{}:{}", page.path, line_of(&page.text, at));

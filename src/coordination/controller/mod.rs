@@ -48,7 +48,8 @@ const DEFAULT_BACKOFF: Backoff =
 /// failure, [after a delay](Object::again_after), and after a change that [wakes](Self::watches)
 /// the key.
 ///
-/// - Calls for one key never overlap. All changes during a call cause one further call.
+/// - Calls for one key never overlap. All changes during a call cause one further call, which
+///   waits for the [backoff](Self::backoff) if the call has failed.
 /// - The function always receives the last state of a key, also after a compaction. It may not
 ///   receive the states before that.
 /// - A key that was deleted before the controller started causes no call, unless it is woken. A
@@ -71,8 +72,8 @@ const DEFAULT_BACKOFF: Backoff =
 ///
 /// The [errors that end loops](crate::role#errors). An error or a panic of the function affects
 /// only its key, and so does a value that cannot be decoded. The controller logs the failure, and
-/// tries the key again after a [backoff](Self::backoff), or when it changes. Three failures within
-/// five minutes are an [alarm](crate::alarm::AlarmKind::RoleFailing).
+/// tries the key again after a [backoff](Self::backoff), which a later change ends. Three failures
+/// within five minutes are an [alarm](crate::alarm::AlarmKind::RoleFailing).
 ///
 /// ```
 /// # futures_executor::block_on(async {

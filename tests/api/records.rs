@@ -87,7 +87,7 @@ async fn an_update_without_a_change_takes_no_log_entry(via: Via) -> anyhow::Resu
     let before = applied();
     for _ in 0..100 {
         maps.update("m", |_| ()).await?;
-        maps.update("m", |map| *map = map.drain().collect()).await?;
+        maps.update("m", |map| *map = map.clone().into_iter().collect()).await?;
     }
     assert!(applied() - before < 50, "only ticks and the like reach the log");
     assert_eq!(store.get("m").await?.kv.unwrap().version(), 1);
@@ -101,7 +101,7 @@ async fn an_update_writes_a_new_order_of_a_list_but_not_of_a_set(via: Via) -> an
     pairs.put("p", ((0..20).collect(), vec![u128::MAX, 1])).await?;
     let version = async || anyhow::Ok(store.get("p").await?.kv.unwrap().version());
 
-    pairs.update("p", |(set, _)| *set = set.drain().collect()).await?;
+    pairs.update("p", |(set, _)| *set = set.iter().copied().collect()).await?;
     assert_eq!(version().await?, 1);
     pairs.update("p", |(_, list)| list.reverse()).await?;
     assert_eq!(version().await?, 2);

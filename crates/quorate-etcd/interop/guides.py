@@ -84,7 +84,7 @@ def static_cluster_and_a_new_member(machines):
     add, start = code_blocks(page, "Add a new member")[:2]
     arguments = machines.localize(add).splitlines()[0].split()[1:]
     eventually(lambda: machines.etcdctl(clustering_urls("http")[0], *arguments))
-    machines.shell(start)
+    machines.shell(start.replace("%data_dir%", "data"))
     machines.check_cluster(clustering_urls("http", 4))
     # For these commands, etcdctl 3.4 sends the whole URL as the authority.
     for line in "endpoint status --cluster", "defrag", f"snapshot save {machines.folder}/saved":
@@ -141,6 +141,8 @@ def all_variables_with_their_documented_defaults(machines):
     defaults = re.findall(r'\+ default: "?([^"\s]*).*\n\+ env variable: (ETCD_\w+)', page)
     variables = {name: machines.localize(value) for value, name in defaults}
     assert len(variables) > 60, variables
+    # The guide means the member's name here. A path with an unexpanded variable is refused.
+    variables["ETCD_DATA_DIR"] = variables["ETCD_DATA_DIR"].replace("${name}", "default")
     machines.shell("etcd", variables)
     machines.check_cluster(["http://localhost:2379"])
 

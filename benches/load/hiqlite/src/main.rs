@@ -1,5 +1,6 @@
 //! Measures puts and linearizable gets on the Raft leader of hiqlite, and prints lines of JSON for
 //! `compare.py`. As in the other programs, all members share the process and talk over TCP.
+#![allow(clippy::disallowed_methods, reason = "a benchmark, which reads the clock")]
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

@@ -221,7 +221,8 @@ fn an_operator_sees_the_versions_of_members_and_clients() -> Result<()> {
         assert_eq!(summary.members[0].application_version.as_deref(), Some("2.0.0+a1b2"));
         assert_eq!(summary.store.members[0].version, env!("CARGO_PKG_VERSION"));
         let clients = summary.client_versions.iter();
-        let clients = clients.map(|it| (&*it.name, &*it.application_version, it.count));
+        let clients =
+            clients.map(|client| (&*client.name, &*client.application_version, client.count));
         assert_eq!(Vec::from_iter(clients), [("worker", "1.9.0", 2), ("web", "1.10.0", 1)]);
     }
     let tenant = admin(&node, Access::none().read(KeyRange::prefix("own/")));

@@ -18,11 +18,11 @@ use self::client::{ActiveWatcher, StreamItem, WakeReason, WatchClient};
 use self::draw::scoped_store;
 pub use self::draw::watch;
 use super::endpoints::{Endpoint, Endpoints};
-use crate::check::watch::WatcherSpec;
+use crate::check::watch::{EndReason, WatcherSpec};
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::rng::{Seed, SimRng};
-use crate::selftest::watch_checks::{WatchChecks, WatchPhase};
+use crate::selftest::watch_checks::{WatchChecks, WatchPhase, end_reason};
 use crate::world::WatchLimits;
 use quorate::internals::ReadStep;
 use quorate::watch::{ListAndWatch, Watch, WatchBatch, WatchCompacted, WatchEnd, WatchUpdate};
@@ -276,9 +276,13 @@ impl Consumer {
             drop(client);
             let ResumePoint { options, end } = resume?;
             let Some(WatchEnd::Compacted(compacted)) = end else {
-                let continues =
-                    self.watch_checks.phase() != WatchPhase::Random || self.rng.chance(700_000);
-                return continues.then_some(options);
+                if self.watch_checks.phase() == WatchPhase::Random {
+                    return self.rng.chance(700_000).then_some(options);
+                }
+                // A watcher from the same revision would fail again, and the run would never end.
+                let reason = end.map(|end| end_reason(&self.cluster, &end));
+                let from = options.from.filter(|_| reason != Some(EndReason::Unreadable));
+                return Some(WatcherSpec { from, ..options });
             };
             if self.rng.chance(500_000) {
                 return self.list(target, &options).await;

@@ -16,7 +16,7 @@ features+=,quorate-examples/tokio,quorate-load/tcp
 interop=crates/quorate-etcd/interop
 
 step_names=()
-declare -A step_commands
+declare -A step_commands step_modes
 
 # Runs Cargo. Unlike Cargo itself, fails if `cargo test` runs no test, as after a renaming.
 cargo() {
@@ -45,10 +45,32 @@ step() {
   step_commands[$1]=$(printf ' %q' "${@:2}")
 }
 
+# background_step NAME COMMAND...: declares a long check that needs little processor time. The later
+# steps run beside it, and its output follows theirs.
+background_step() {
+  step "$@"
+  step_modes[$1]=background
+}
+
+# timed_step NAME COMMAND...: declares a check that measures time, and so waits for the background.
+timed_step() {
+  step "$@"
+  step_modes[$1]=timed
+}
+
+# run_step NAME RESULTS: runs a step, and writes its result to a file in the folder RESULTS.
+run_step() {
+  local from=$SECONDS result
+  echo "== $1:${step_commands[$1]}"
+  if (eval "${step_commands[$1]}"); then result="passed in"; else result="FAILED after"; fi
+  echo "$result $((SECONDS - from)) s" >"$2/$1"
+  echo "== $1: $(<"$2/$1")"
+}
+
 # run_steps [--list | [--skip NAME]... [NAME]...]: runs the named steps, or all, and prints a
 # summary. A failed step does not stop the others. Only `--skip` skips a step.
 run_steps() {
-  local name from result selected=() skips=() summary=() passed=() failed=() skipped=()
+  local name result selected=() skips=() logs=() passed=() failed=() skipped=()
   if [[ $* == --list ]]; then
     printf '%s\n' "${step_names[@]}"
     return
@@ -70,28 +92,37 @@ run_steps() {
     fi
   done
 
+  results=$(mktemp -d)
+  trap 'rm -r "$results"' EXIT
   # A program that handles Ctrl-C would otherwise count as a failure, and the next step would begin.
   trap 'exit 130' INT
   for name in "${selected[@]}"; do
-    echo "== $name:${step_commands[$name]}"
-    from=$SECONDS
     if [[ " ${skips[*]} " == *" $name "* ]]; then
-      result=SKIPPED
-      skipped+=("$name")
-    elif (eval "${step_commands[$name]}"); then
-      result="passed in $((SECONDS - from)) s"
-      passed+=("$name")
+      echo SKIPPED >"$results/$name"
+    elif [[ ${step_modes[$name]:-} == background ]]; then
+      echo "== $name: runs in the background"
+      logs+=("$results/$name.log")
+      # Without this `trap`, a command in the background would ignore Ctrl-C.
+      (trap - INT && run_step "$name" "$results") >"$results/$name.log" 2>&1 &
     else
-      result="FAILED after $((SECONDS - from)) s"
-      failed+=("$name")
+      if [[ ${step_modes[$name]:-} == timed ]]; then wait; fi
+      run_step "$name" "$results"
     fi
-    echo "== $name: $result"
-    summary+=("$name" "$result")
   done
+  wait
+  cat "${logs[@]}" </dev/null
 
   local total=${#selected[@]}
   echo "== summary"
-  printf '%-24s %s\n' "${summary[@]}"
+  for name in "${selected[@]}"; do
+    result=$(<"$results/$name")
+    printf '%-24s %s\n' "$name" "$result"
+    case $result in
+      passed*) passed+=("$name") ;;
+      SKIPPED) skipped+=("$name") ;;
+      *) failed+=("$name") ;;
+    esac
+  done
   if ((${#failed[@]} > 0)); then
     echo "== ${#failed[@]} of $total checks FAILED in $SECONDS s:" \
       "repeat them with \`$0 ${failed[*]}\`"

@@ -52,7 +52,8 @@ background_step() {
   step_modes[$1]=background
 }
 
-# timed_step NAME COMMAND...: declares a check that measures time, and so waits for the background.
+# timed_step NAME COMMAND...: declares a check that measures time. It waits until the background
+# steps have ended.
 timed_step() {
   step "$@"
   step_modes[$1]=timed
@@ -65,6 +66,13 @@ run_step() {
   if (eval "${step_commands[$1]}"); then result="passed in"; else result="FAILED after"; fi
   echo "$result $((SECONDS - from)) s" >"$2/$1"
   echo "== $1: $(<"$2/$1")"
+}
+
+# Stops the background steps of an interrupted run, and deletes the results.
+clean_up() {
+  local group
+  for group in $(jobs -pr); do kill -- "-$group"; done
+  rm -r "$results"
 }
 
 # run_steps [--list | [--skip NAME]... [NAME]...]: runs the named steps, or all, and prints a
@@ -93,7 +101,7 @@ run_steps() {
   done
 
   results=$(mktemp -d)
-  trap 'rm -r "$results"' EXIT
+  trap clean_up EXIT
   # A program that handles Ctrl-C would otherwise count as a failure, and the next step would begin.
   trap 'exit 130' INT
   for name in "${selected[@]}"; do
@@ -102,8 +110,10 @@ run_steps() {
     elif [[ ${step_modes[$name]:-} == background ]]; then
       echo "== $name: runs in the background"
       logs+=("$results/$name.log")
-      # Without this `trap`, a command in the background would ignore Ctrl-C.
-      (trap - INT && run_step "$name" "$results") >"$results/$name.log" 2>&1 &
+      # `set -m` gives the step a process group, with which `clean_up` stops all its processes.
+      set -m
+      run_step "$name" "$results" </dev/null >"$results/$name.log" 2>&1 &
+      set +m
     else
       if [[ ${step_modes[$name]:-} == timed ]]; then wait; fi
       run_step "$name" "$results"

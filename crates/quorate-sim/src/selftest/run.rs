@@ -47,8 +47,9 @@ const DEFAULT_CALLS: u64 = 2_000;
 /// The number of election timeouts within which a cluster must work again after all faults.
 const RECOVERY_ELECTIONS: u32 = 20;
 
-/// The number of election timeouts after which a watcher ends if a value is unreadable (`DUR-38`).
-const FAILING_READ_ELECTIONS: u32 = 60;
+/// The time limit for the watchers that wait for corrupt values, in election timeouts. Each waits
+/// for up to 60 (`DUR-38`), and the watchers of a set wait one after the other.
+const FAILING_READS_ELECTIONS: u32 = 20 * 60;
 
 /// The time limit for membership changes after the last fault, in election timeouts. The wait for
 /// invitations to expire does not count.
@@ -637,21 +638,19 @@ fn check_watchers_catch_up(
         cluster.run_for(settings.election)?;
     }
 
-    // A watcher can wait for a value that only a lost member has.
     let mut max_idle = settings.heartbeat * RECOVERY_ELECTIONS;
-    if cluster.shared.world.lock().machines.may_fail_reads() {
-        max_idle += settings.election * FAILING_READ_ELECTIONS;
+    // A corrupt disk can leave a value that no member can supply.
+    if cluster.shared.world.lock().machines.iter().any(|node| node.is_corrupt) {
+        max_idle += settings.election * FAILING_READS_ELECTIONS;
     }
 
     // Only rounds without any event count toward the timeout, because a slow consumer can have a
-    // backlog of any length. The watchers of a set wait for their values one after the other.
+    // backlog of any length.
     let mut idle = Duration::ZERO;
     let missing = loop {
-        let (events, failures) = (watch_checks.counts().events, watch_checks.failed_reads());
+        let events = watch_checks.counts().events;
         cluster.run_for(settings.heartbeat)?;
-        if watch_checks.failed_reads() > failures {
-            idle = Duration::ZERO;
-        } else if watch_checks.counts().events == events {
+        if watch_checks.counts().events == events {
             idle += settings.heartbeat;
         }
         let missing = watch_checks.first_missing(|_| true);

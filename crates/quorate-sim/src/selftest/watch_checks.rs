@@ -58,8 +58,6 @@ struct WatchRecords {
     /// All watchers, in the order of their ids. The entry of a dropped watcher is `None`.
     watchers: Vec<Option<WatcherCheck>>,
     started_watchers: u64,
-    /// The number of watchers that have ended because of an unreadable value.
-    failed_reads: u64,
     /// The number of watch sets that were created.
     sets: u64,
 }
@@ -114,10 +112,6 @@ impl WatchChecks {
             watchers: self.state.lock().started_watchers,
             events: self.events.load(Ordering::Relaxed),
         }
-    }
-
-    pub(crate) fn failed_reads(&self) -> u64 {
-        self.state.lock().failed_reads
     }
 
     // ---- one watcher
@@ -194,10 +188,8 @@ impl WatchChecks {
             Err(end) => {
                 let ended = end_reason(cluster, end);
                 self.check_watcher(cluster, id, |watcher, replay| watcher.end(replay, ended));
-                match ended {
-                    EndReason::Compacted(_) => cluster.record_rare_path(RarePath::WatcherCompacted),
-                    EndReason::Unreadable => self.state.lock().failed_reads += 1,
-                    _ => {}
+                if matches!(ended, EndReason::Compacted(_)) {
+                    cluster.record_rare_path(RarePath::WatcherCompacted);
                 }
                 return Some(ended);
             }

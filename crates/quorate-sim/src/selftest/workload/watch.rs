@@ -279,7 +279,7 @@ impl Consumer {
                 if self.watch_checks.phase() == WatchPhase::Random {
                     return self.rng.chance(700_000).then_some(options);
                 }
-                // A watcher from the same revision would fail again, and the run would never end.
+                // A watcher from the same revision can fail again, and the run would never end.
                 let reason = end.map(|end| end_reason(&self.cluster, &end));
                 let from = options.from.filter(|_| reason != Some(EndReason::Unreadable));
                 return Some(WatcherSpec { from, ..options });

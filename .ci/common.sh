@@ -71,7 +71,8 @@ run_step() {
 # Stops the background steps of an interrupted run, and deletes the results.
 clean_up() {
   local group
-  for group in $(jobs -pr); do kill -- "-$group"; done
+  # A step in the foreground is a job too, but has no group.
+  for group in $(jobs -pr); do kill -- "-$group" 2>/dev/null || true; done
   rm -r "$results"
 }
 

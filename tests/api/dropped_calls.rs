@@ -84,17 +84,18 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
             return;
         }
     }
-    panic!("each claim completed before the test could drop it");
+    panic!("the test could not drop a claim during its write");
 }
 
-/// Drops a claim, and checks the order of the jobs. Returns `false` if the claim completes first.
+/// Drops a claim, and checks the order of the jobs. Returns `false` if it was too early or too late.
 async fn check_dropped_claim(via: Via) -> bool {
     let (_cluster, stores) = via.open(3);
     let here = stores[0].clone();
     let there = stores[1].clone();
     let values = fill(&here, 3).await;
     let session = here.session(TTL).await.unwrap();
-    let mut changes = there.watch(..).include_reserved().list().await.unwrap().watcher;
+    let listing = there.watch(..).include_reserved().list().await.unwrap();
+    let mut changes = listing.watcher;
     let mut dropped = here.queue("q").claim().session(&session);
     let mut job = poll_once(&mut dropped).await;
     // A claim first waits for a job, which its member reports before this response.
@@ -106,6 +107,10 @@ async fn check_dropped_claim(via: Via) -> bool {
         return false;
     }
     drop(dropped);
+    // On a busy machine, the claim may not have begun its write, and then no job has to return.
+    if here.delete("any").await.unwrap().header.revision == listing.header.revision {
+        return false;
+    }
     // The claim and the release each delete one record and put another one.
     let mut events = 0;
     while events < 4 {

@@ -152,16 +152,17 @@ fn a_slow_link_repeats_no_write_that_has_reached_the_log() {
     assert_eq!(scenario.applied_entries() - before, 10);
 }
 
-/// JOB-24: With 1,024 slots, a share consists of only a few batches. So about one seed in fifty
-/// gives a worker less than a tenth.
+/// JOB-24
 #[test]
 fn equal_workers_share_a_backlog() {
     let spread = ["a", "b", "c", "a"];
     for (members, slots) in sample(3, [(spread, 256), (spread, 1_024), (["a"; 4], 256)]) {
         let scenario = Scenario::of(Builder::new(Seed::new(1)));
-        scenario.add_jobs("a", SHARED_JOBS);
+        // Each worker can fill its slots ten times. In a shorter run, its start decides its share.
+        let jobs = 10 * slots * members.len();
+        scenario.add_jobs("a", jobs);
         let workers = members.map(|member| scenario.spawn_worker(&scenario.store(member), slots));
-        scenario.assert_shared(&workers, SHARED_JOBS);
+        scenario.assert_shared(&workers, jobs);
     }
 }
 

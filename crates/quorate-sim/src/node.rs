@@ -126,6 +126,17 @@ pub struct RunningProcess {
     pub(super) _lock: Arc<DirLock>,
 }
 
+impl RunningProcess {
+    /// Ends the calls and the watchers of the process.
+    pub(super) fn kill(&mut self) {
+        let Self { backend, driver, .. } = self;
+        backend.end(None);
+        // Drop the mailbox's pending requests, or their callers would wait forever. The mailbox
+        // itself is not dropped, because handles keep it alive.
+        driver.take_unanswered(&backend.mailbox, || backend.end_error()).drop_silently();
+    }
+}
+
 /// The output of the event loop that is still to be processed.
 #[derive(Default)]
 pub struct OutputQueues {

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use crate::backend::Runtime;
 use crate::failure::Failure;
+use crate::node::{RunningProcess, SimNode};
 use crate::tasks::Tasks;
 use crate::world::World;
 use quorate::Index;
@@ -98,6 +99,14 @@ impl Simulation {
             self.world.lock().cx.fail(format!("panic: {}", panic_text(&*panic)));
             false
         })
+    }
+}
+
+impl Drop for Simulation {
+    /// Kills the members. Their requests and watchers hold their handles, so they would leak.
+    fn drop(&mut self) {
+        let machines = self.world.get_mut().machines.iter_mut();
+        machines.filter_map(SimNode::running_mut).for_each(RunningProcess::kill);
     }
 }
 

@@ -18,13 +18,23 @@ use quorate::ErrorKind;
 use quorate::client::{ClientServer, Link};
 use quorate::internals::{Client, LinkStream, nanos};
 
+/// Aborts a client that outlives its simulation. Its requests hold its handles, so it would leak.
+struct AbortOnDrop(Arc<Client>);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 /// Runs a client until it ends.
 pub(super) fn spawn_host(shared: &Arc<Simulation>, client: Arc<Client>, position: usize) {
     let weak = Arc::downgrade(shared);
+    let client = AbortOnDrop(client);
     let mut alarm = TaskAlarm::default();
     shared.background.spawn(poll_fn(move |context| {
         let Some(shared) = weak.upgrade() else { return Poll::Ready(()) };
-        poll_host(&shared, &client, position, &mut alarm, context.waker())
+        poll_host(&shared, &client.0, position, &mut alarm, context.waker())
     }));
 }
 

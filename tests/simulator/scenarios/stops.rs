@@ -342,3 +342,29 @@ fn a_stop_does_not_wait_for_a_lost_guard() {
     let backend = scenario.cluster.backend(&scenario.leader).unwrap();
     assert!(scenario.start(stop_guards(&backend, SECOND * 5)).lock().is_some());
 }
+
+/// A test that runs many seeds would otherwise run out of memory.
+#[test]
+fn a_dropped_cluster_frees_its_members_and_clients() {
+    for host in [Host::Follower, Host::Client] {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let guard = scenario.wait(store.lock("held").acquire()).unwrap();
+        scenario.cluster.spawn(async move { guard.lost().await });
+        scenario.run(SECOND);
+        // The release stays pending, because the cluster does not run again.
+        drop(scenario.wait(store.lock("released").acquire()).unwrap());
+
+        let mut world = scenario.cluster.shared.world.lock();
+        let cores = world.machines.iter().map(|node| node.core().unwrap());
+        let members = Vec::from_iter(cores.map(|core| Arc::downgrade(core.watch_hub())));
+        let clients = world.clients.running().into_iter();
+        let clients = Vec::from_iter(
+            clients.map(|at| Arc::downgrade(&world.clients.get_mut(at).unwrap().host)),
+        );
+        drop(world);
+        drop((store, scenario));
+        assert!(members.iter().all(|hub| hub.strong_count() == 0), "{host:?}");
+        assert!(clients.iter().all(|client| client.strong_count() == 0), "{host:?}");
+    }
+}

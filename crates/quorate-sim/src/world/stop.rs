@@ -131,11 +131,7 @@ impl StopHandler<'_> {
         let mut synced = None;
         if let ProcessState::Up(mut running) = replace(&mut node.state, ProcessState::Down) {
             synced = interrupted.run(&node.disk, &mut running);
-            let RunningProcess { backend, driver, .. } = &mut *running;
-            backend.end(None);
-            // Drop the mailbox's pending requests, or their callers would wait forever. The mailbox
-            // itself is not dropped, because handles keep it alive.
-            driver.take_unanswered(&backend.mailbox, || backend.end_error()).drop_silently();
+            running.kill();
         }
         let loses_power = power.loses_power();
         power.apply_to(&node.disk);

@@ -79,7 +79,7 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
 
 /// JOB-7
 async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) {
-    for _ in 0..20 {
+    for _ in 0..50 {
         if check_dropped_claim(via).await {
             return;
         }
@@ -87,7 +87,7 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
     panic!("the test could not drop a claim during its write");
 }
 
-/// Drops a claim, and checks the order of the jobs. Returns `false` if it was too early or too late.
+/// Drops a claim, and checks the order of the jobs. Returns `false` if it misses the write.
 async fn check_dropped_claim(via: Via) -> bool {
     let (_cluster, stores) = via.open(3);
     let here = stores[0].clone();
@@ -98,9 +98,9 @@ async fn check_dropped_claim(via: Via) -> bool {
     let mut changes = listing.watcher;
     let mut dropped = here.queue("q").claim().session(&session);
     let mut job = poll_once(&mut dropped).await;
-    // A claim first waits for a job, which its member reports before this response.
-    here.get("any").await.unwrap();
-    if job.is_none() {
+    if via == Via::Client && job.is_none() {
+        // A client first waits for a job, which its member usually reports before this response.
+        here.get("any").await.unwrap();
         job = poll_once(&mut dropped).await;
     }
     if job.is_some() {

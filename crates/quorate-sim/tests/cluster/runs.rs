@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
+use std::thread;
 
 use quorate::internals::{is_full_effort, repetitions, sample};
 use quorate_sim::selftest::{RarePath, Run};
@@ -79,11 +80,16 @@ fn profiles() -> Vec<Profile> {
 /// rules for leases, locks, elections and queues.
 #[test]
 fn leases_and_locks_with_every_profile() {
-    for profile in profiles() {
-        for seed in 0..repetitions(HOLDER_SEEDS) {
-            Run::new(Seed::new(seed)).profile(profile).holders().run().unwrap();
+    // At full effort, this test takes as long as all others here together, so it needs every core.
+    thread::scope(|scope| {
+        for profile in profiles() {
+            scope.spawn(move || {
+                for seed in 0..repetitions(HOLDER_SEEDS) {
+                    Run::new(Seed::new(seed)).profile(profile).holders().run().unwrap();
+                }
+            });
         }
-    }
+    });
 }
 
 /// The same rules hold for clients that are not members, and so do the invariants at the top of

@@ -627,7 +627,9 @@ proptest! {
             if let Ok((origin, command, restriction)) = decode_proposal(payload.clone()) {
                 let mut again = command.encode();
                 restriction.append_to(&mut again);
-                set_origin(&mut again, &origin);
+                // The header has the format of the cluster, which can be newer than the command.
+                let format = header_format(&payload).unwrap();
+                set_header(&mut again, format, &origin);
                 prop_assert_eq!(again, payload);
             }
         }

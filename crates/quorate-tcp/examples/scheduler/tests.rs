@@ -1,11 +1,13 @@
 //! Tests of the service on a local cluster. They call the handlers directly.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use futures_util::FutureExt;
 use quorate::{ErrorKind, LocalCluster, Op};
 use serde_json::json;
 
@@ -138,27 +140,28 @@ async fn the_migration_waits_for_version_2_resumes_and_runs_once() -> anyhow::Re
     add_old_tasks(&scheduler, 1_000).await?;
     scheduler.tasks.store().store().put("0050-broken", "not a task").await?;
 
-    // The first run loses its lock after some tasks.
-    let guard = store.lock("migration").acquire().await?;
-    let interrupt = async {
-        let gate = store.wait_for_version("2.0.0").timeout(Duration::from_millis(300)).await;
-        assert_eq!(gate.map_err(|error| error.kind()), Err(ErrorKind::Timeout));
-        assert_eq!(unmigrated.count(&None)?, 1_000);
-        restart_as("2.0.0").await?;
-        anyhow::Ok(())
-    };
-    let lose_lock = async {
-        wait_until(&scheduler, || Ok(unmigrated.count(&None)? < 1_000)).await?;
-        store.delete(guard.key()).await?;
-        anyhow::Ok(())
-    };
-    let (first, restarted, lost) =
-        tokio::join!(add_priorities(&guard, &scheduler), interrupt, lose_lock);
-    restarted.and(lost)?;
-    assert_eq!(
-        first.err().and_then(|error| Some(error.downcast::<quorate::Error>().ok()?.kind())),
-        Some(ErrorKind::Lost)
-    );
+    let first_guard = store.lock("migration").acquire().await?;
+    let mut first = pin!(add_priorities(&first_guard, &scheduler));
+    tokio::select! {
+        ended = &mut first => anyhow::bail!("the migration has not waited: {ended:?}"),
+        gate = store.wait_for_version("2.0.0").timeout(Duration::from_millis(300)) => {
+            assert_eq!(gate.map_err(|error| error.kind()), Err(ErrorKind::Timeout));
+        }
+    }
+    assert_eq!(unmigrated.count(&None)?, 1_000);
+    restart_as("2.0.0").await?;
+
+    // The first run advances only when it is polled, so it loses its lock before it can finish.
+    while unmigrated.count(&None)? == 1_000 {
+        assert!(first.as_mut().now_or_never().is_none());
+        scheduler.tasks.catch_up().await?;
+    }
+    store.delete(first_guard.key()).await?;
+    // It notices that in a write, or between two chunks.
+    match first.await.expect_err("the lock is lost").downcast::<quorate::Error>() {
+        Ok(error) => assert_eq!(error.kind(), ErrorKind::Lost),
+        Err(error) => assert_eq!(error.to_string(), "another replica continues the migration"),
+    }
     assert_ne!(unmigrated.count(&None)?, 0);
 
     let guard = store.lock("migration").acquire().await?;

@@ -3,6 +3,7 @@
 use std::thread;
 
 use futures_executor::block_on;
+use futures_util::future::join;
 use quorate::members::MemberState;
 use quorate::{ErrorKind, LocalCluster, Outage, WriteOutcome};
 
@@ -18,9 +19,9 @@ use super::replicas::{
 #[track_caller]
 pub(crate) fn assert_unavailable(cluster: &LocalCluster, member: usize, reason: &str) {
     wait_for_obstacle(cluster, member, reason);
-    let put = begin(cluster.store_at(member).put("refused", "v").timeout(SOON));
-    let ready = block_on(cluster.at(member).wait_ready(SOON));
-    for error in [ready.unwrap_err(), block_on(put).unwrap_err()] {
+    let put = cluster.store_at(member).put("refused", "v").timeout(SOON);
+    let (put, ready) = block_on(join(put, cluster.at(member).wait_ready(SOON)));
+    for error in [ready.unwrap_err(), put.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
         assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
         assert_says(&error, reason);

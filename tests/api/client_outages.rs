@@ -13,7 +13,7 @@ use quorate::internals::disk::MemoryDisk;
 use quorate::{Access, Error, ErrorKind, LocalCluster, Store, WriteOutcome};
 
 use super::closing::begin;
-use super::cluster::{ClusterChecks, TIMEOUT, assert_says, hasty, open_with, value};
+use super::cluster::{ClusterChecks, TIMEOUT, assert_says, hasty, open, open_with, value};
 use super::log_events::{has_warned, record};
 
 /// Returns the member's end of a new link.
@@ -90,9 +90,12 @@ fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
         let mut watcher = client.watch("k").start().unwrap();
         let session = client.session(TIMEOUT * 10).wait().unwrap();
         let claim = begin(client.queue("jobs").claim().session(&session));
-        switch(refuse);
+        // A member that is gone does not refuse, so the put waits however late it begins.
+        let gone = accept_at(&open(1));
+        switch(gone);
         cluster.wait_until("the outage", || cache.stale_since().is_some());
         let put = begin(client.put("lost", "").timeout(TIMEOUT * 10));
+        switch(refuse);
         let errors = [
             block_on(claim).map(drop).unwrap_err(),
             block_on(put).map(drop).unwrap_err(),

@@ -9,7 +9,7 @@ use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, value};
 use super::log_events;
 use super::replicas::{address, bootstrap_with};
 
-/// Polls a call once, so that its node receives it.
+/// Polls a call once, so that its node receives it. The call must be unable to complete yet.
 pub(crate) fn begin<F: Future + Unpin>(mut call: F) -> F {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     assert!(std::pin::Pin::new(&mut call).poll(&mut context).is_pending());
@@ -36,7 +36,7 @@ fn close(node: &Node, meanwhile: impl FnOnce()) {
 }
 
 /// Returns a cluster that does not miss its leader while a test blocks the responses.
-fn patient_cluster() -> LocalCluster {
+pub(crate) fn patient_cluster() -> LocalCluster {
     bootstrap_with(3, |config| config.election_timeout(Duration::from_secs(2)))
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate::{ErrorKind, LinkFaults};
 
+use super::closing::patient_cluster;
 use super::cluster::{ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, hasty, open, open_with, value};
 
 #[test]
@@ -89,7 +90,7 @@ fn a_crash_ends_a_session_although_the_next_election_is_late() {
 /// `LIN-14`: a leader that is closed transfers its leadership, so no election timeout passes.
 #[test]
 fn a_closed_leader_transfers_its_leadership() {
-    let cluster = open(3);
+    let cluster = patient_cluster();
     let leader = cluster.leader();
     let term = cluster.at(leader).status().raft.term;
     cluster.stop(leader).wait().unwrap();
@@ -100,7 +101,7 @@ fn a_closed_leader_transfers_its_leadership() {
 /// `MEM-25`
 #[test]
 fn leadership_can_be_transferred() {
-    let cluster = open(3);
+    let cluster = patient_cluster();
     let leader = cluster.leader();
     let to = (leader + 1) % 3;
     cluster.at(leader).transfer_leader(cluster.id(to)).wait().unwrap();

@@ -133,39 +133,50 @@ async fn the_migration_waits_for_version_2_resumes_and_runs_once() -> anyhow::Re
         cluster.start_with(2, cluster.config(2).application_version(version)).await?;
         cluster.store(2)?.put("started", version).await.map(drop)
     };
-    restart_as("1.0.0").await?;
     let store = cluster.store(0)?;
     let scheduler = Scheduler::open(&store).await?;
     let unmigrated = scheduler.tasks.index(|task| [task.priority]).await?;
     add_old_tasks(&scheduler, 1_000).await?;
     scheduler.tasks.store().store().put("0050-broken", "not a task").await?;
 
-    let first_guard = store.lock("migration").acquire().await?;
-    let mut first = pin!(add_priorities(&first_guard, &scheduler));
-    tokio::select! {
-        ended = &mut first => anyhow::bail!("the migration has not waited: {ended:?}"),
-        gate = store.wait_for_version("2.0.0").timeout(Duration::from_millis(300)) => {
-            assert_eq!(gate.map_err(|error| error.kind()), Err(ErrorKind::Timeout));
+    // A run advances only when it is polled. Each run loses its lock one step later than the
+    // previous one, until a run has migrated some tasks.
+    let mut left = 1_000;
+    for steps in 1..100 {
+        let guard = store.lock("migration").acquire().await?;
+        let mut run = pin!(add_priorities(&guard, &scheduler));
+        for _ in 0..steps {
+            if let Some(ended) = run.as_mut().now_or_never() {
+                anyhow::bail!("the migration has ended: {ended:?}");
+            }
+            scheduler.tasks.catch_up().await?;
+        }
+        // The run continues while the delete is on its way. It notices the loss in a call, or
+        // between two chunks.
+        let (deleted, ended) = tokio::join!(biased; store.delete(guard.key()), run);
+        match ended.expect_err("the lock is lost").downcast::<quorate::Error>() {
+            Ok(error) => assert_eq!(error.kind(), ErrorKind::Lost),
+            Err(error) => assert_eq!(error.to_string(), "another replica continues the migration"),
+        }
+        let lost_at = deleted?.header.revision;
+        let migrated = unmigrated.get(&Some(9))?;
+        assert!(migrated.iter().all(|task| task.kv.mod_revision() < lost_at), "the lock fences");
+        left = unmigrated.count(&None)?;
+        if left < 1_000 {
+            break;
         }
     }
-    assert_eq!(unmigrated.count(&None)?, 1_000);
-    restart_as("2.0.0").await?;
+    assert!((1..1_000).contains(&left), "{left} tasks are left");
 
-    // The first run advances only when it is polled, so it loses its lock before it can finish.
-    while unmigrated.count(&None)? == 1_000 {
-        assert!(first.as_mut().now_or_never().is_none());
-        scheduler.tasks.catch_up().await?;
-    }
-    store.delete(first_guard.key()).await?;
-    // It notices that in a write, or between two chunks.
-    match first.await.expect_err("the lock is lost").downcast::<quorate::Error>() {
-        Ok(error) => assert_eq!(error.kind(), ErrorKind::Lost),
-        Err(error) => assert_eq!(error.to_string(), "another replica continues the migration"),
-    }
-    assert_ne!(unmigrated.count(&None)?, 0);
-
+    restart_as("1.0.0").await?;
     let guard = store.lock("migration").acquire().await?;
-    add_priorities(&guard, &scheduler).await?;
+    let upgrade = async {
+        let gate = store.wait_for_version("2.0.0").timeout(Duration::from_millis(300)).await;
+        assert_eq!(gate.map_err(|error| error.kind()), Err(ErrorKind::Timeout));
+        assert_eq!(unmigrated.count(&None)?, left);
+        anyhow::Ok(restart_as("2.0.0").await?)
+    };
+    tokio::try_join!(add_priorities(&guard, &scheduler), upgrade)?;
     let migrated = unmigrated.get(&Some(9))?;
     assert_eq!(migrated.len(), 1_000);
     assert!(migrated.iter().all(|task| task.kv.version() == 2), "each task is written once");

@@ -79,7 +79,7 @@ async fn start() -> anyhow::Result<()> {
         [file, flag] if flag == "--bootstrap" => (file, true),
         _ => anyhow::bail!("usage: embedding SETTINGS [--bootstrap]"),
     };
-    serve(serde_yaml_ng::from_str(&read(file)?)?, bootstraps).await
+    serve(serde_saphyr::from_str(&read(file)?)?, bootstraps).await
 }
 
 async fn serve(settings: Settings, bootstraps: bool) -> anyhow::Result<()> {

@@ -199,6 +199,21 @@ fn unknown_keys_follow_the_rules_of_variables() {
 }
 
 #[test]
+fn a_file_may_have_a_byte_order_mark_and_the_line_ends_of_windows() {
+    let values = read_yaml("\u{feff}name: a\r\ndata-dir: d\r\n", "").unwrap();
+    assert_eq!([values.text("name"), values.text("data-dir")], ["a", "d"]);
+}
+
+#[test]
+fn an_invalid_file_is_refused_with_the_line_but_without_its_secrets() {
+    for value in ["'a", "12e3456"] {
+        let yaml = format!("auth-token: secret\nname: {value}");
+        let error = format!("{:#}", read_yaml(&yaml, "").map(drop).unwrap_err());
+        assert!(error.contains("line 2") && !error.contains("secret"), "{error}");
+    }
+}
+
+#[test]
 fn a_file_has_the_forms_that_go_reads() {
     let yaml = "
 name: first

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Map, Value};
+use serde_saphyr::NonFiniteFloatPolicy;
 
 use super::table::find_flag;
 
@@ -18,7 +19,13 @@ pub(super) struct YamlEntry {
 
 /// Returns the entries of a file. As in etcd, the last of two equal keys counts.
 pub(super) fn entries(text: &str) -> Result<Vec<YamlEntry>> {
-    let document: Option<Map<String, Value>> = serde_yaml_ng::from_str(text)?;
+    let options = serde_saphyr::serde_yaml! {
+        // `Value` would turn `12e3456` into null, which means the default of a setting.
+        non_finite_float_policy: NonFiniteFloatPolicy::Reject,
+        // The lines around an error can contain secrets.
+        with_snippet: false,
+    };
+    let document: Option<Map<String, Value>> = serde_saphyr::from_str_with_options(text, options)?;
     let mut entries = Vec::new();
     add_entries(document.unwrap_or_default(), "", Some(""), &mut entries)?;
     Ok(entries)

@@ -79,7 +79,9 @@ async fn start() -> anyhow::Result<()> {
         [file, flag] if flag == "--bootstrap" => (file, true),
         _ => anyhow::bail!("usage: embedding SETTINGS [--bootstrap]"),
     };
-    serve(serde_saphyr::from_str(&read(file)?)?, bootstraps).await
+    // The lines around an error can contain secrets.
+    let options = serde_saphyr::options! { with_snippet: false };
+    serve(serde_saphyr::from_str_with_options(&read(file)?, options)?, bootstraps).await
 }
 
 async fn serve(settings: Settings, bootstraps: bool) -> anyhow::Result<()> {

@@ -205,7 +205,7 @@ fn a_file_may_have_a_byte_order_mark_and_the_line_ends_of_windows() {
 }
 
 #[test]
-fn an_invalid_file_is_refused_with_the_line_but_without_its_secrets() {
+fn an_error_in_a_file_names_its_line_and_quotes_no_other() {
     for value in ["'a", "12e3456"] {
         let yaml = format!("auth-token: secret\nname: {value}");
         let error = format!("{:#}", read_yaml(&yaml, "").map(drop).unwrap_err());

@@ -80,6 +80,9 @@ fn check_round_trip(payload: &Bytes) -> bool {
     let mut again = command.encode();
     restriction.append_to(&mut again);
     set_origin(&mut again, &origin);
+    // The header has the format of the cluster, which can be newer than the command needs.
+    assert!(again[0] <= payload[0], "{command:?}");
+    again[0] = payload[0];
     assert_eq!(again, payload, "{command:?}");
     assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)), Ok((command, restriction)));
     true

@@ -48,7 +48,8 @@ const DEFAULT_CALLS: u64 = 2_000;
 const RECOVERY_ELECTIONS: u32 = 20;
 
 /// The time limit for the watchers that wait for corrupt values, in election timeouts. Each waits
-/// for up to 60 (`DUR-38`), and the watchers of a set wait one after the other.
+/// for up to 60 (`DUR-38`), and the watchers of a set wait one after the other. The factor 20 is
+/// a generous count of such watchers.
 const FAILING_READS_ELECTIONS: u32 = 20 * 60;
 
 /// The time limit for membership changes after the last fault, in election timeouts. The wait for

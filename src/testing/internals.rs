@@ -74,7 +74,7 @@ pub use crate::state_machine::txn::{
 pub use crate::state_machine::{
     AllowedSender, Announcement, Command, CommandResponse, EncodedCommand, Genesis, InviteCommand,
     MAX_CHANGES, Member, MemberChange, MemberRejection, Membership, Origin, StateMachine,
-    StateSnapshot, decode_command, header_format, raised_format, set_origin,
+    StateSnapshot, decode_command, header_format, raised_format, set_header, set_origin,
 };
 pub use crate::state_machine::{
     Attempt, EntryRole, KeyAge, QueueSummary, QueuedKeys, Turn, TurnQuery,

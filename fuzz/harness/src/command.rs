@@ -22,7 +22,7 @@ use quorate::internals::{
     InviteCommand, JobAck, JobChange, JobCommand, KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS,
     MachineLimits, MemberChange, MemberRejection, NewJob, OpCommand, Origin, PutCommand,
     QueuedKeys, RangeSet, Restriction, RetryPolicy, SlotOffer, StateMachine, WorkerRecord,
-    decode_proposal, decode_request, reload, set_origin,
+    decode_proposal, decode_request, header_format, reload, set_header, set_origin,
 };
 use quorate::{FormatRange, Index, LeaseId, NodeId, Revision};
 
@@ -79,10 +79,10 @@ fn check_round_trip(payload: &Bytes) -> bool {
     };
     let mut again = command.encode();
     restriction.append_to(&mut again);
-    set_origin(&mut again, &origin);
     // The header has the format of the cluster, which can be newer than the command needs.
-    assert!(again[0] <= payload[0], "{command:?}");
-    again[0] = payload[0];
+    let format = header_format(payload).unwrap();
+    assert!(header_format(&again).unwrap() <= format, "{command:?}");
+    set_header(&mut again, format, &origin);
     assert_eq!(again, payload, "{command:?}");
     assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)), Ok((command, restriction)));
     true

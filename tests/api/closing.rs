@@ -7,7 +7,7 @@ use quorate::{Config, ErrorKind, LocalCluster, LocalNetwork, Node, Outage, Write
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, value};
 use super::log_events;
-use super::replicas::{address, bootstrap_with};
+use super::replicas::{address, patient_cluster};
 
 /// Polls a call once, so that its node receives it. The call must be unable to complete yet.
 pub(crate) fn begin<F: Future + Unpin>(mut call: F) -> F {
@@ -33,11 +33,6 @@ fn close(node: &Node, meanwhile: impl FnOnce()) {
         meanwhile();
         closed.join().unwrap().unwrap();
     });
-}
-
-/// Returns a cluster that does not miss its leader while a test blocks the responses.
-pub(crate) fn patient_cluster() -> LocalCluster {
-    bootstrap_with(3, |config| config.election_timeout(Duration::from_secs(2)))
 }
 
 /// `BST-18`

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate::{ErrorKind, LinkFaults};
 
-use super::closing::patient_cluster;
 use super::cluster::{ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, hasty, open, open_with, value};
+use super::replicas::patient_cluster;
 
 #[test]
 fn the_others_continue_without_the_leader() {

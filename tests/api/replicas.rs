@@ -2,6 +2,8 @@
 //!
 //! Their addresses differ from their names, and only a call bootstraps them.
 
+use std::time::Duration;
+
 use quorate::members::{MemberInfo, MemberList};
 use quorate::{Config, Error, ErrorKind, LocalCluster, Node, NodeId};
 use tracing::Level;
@@ -43,6 +45,11 @@ pub(crate) fn bootstrap_with(initial_members: usize, change: fn(Config) -> Confi
     cluster.at(0).bootstrap().wait().unwrap();
     cluster.settle(initial_members);
     cluster
+}
+
+/// Bootstraps three members that start no election during a short outage or a stall of the machine.
+pub(crate) fn patient_cluster() -> LocalCluster {
+    bootstrap_with(3, |config| config.election_timeout(Duration::from_secs(2)))
 }
 
 /// Returns settings without an address and seeds.

@@ -79,12 +79,14 @@ fn check_round_trip(payload: &Bytes) -> bool {
     };
     let mut again = command.encode();
     restriction.append_to(&mut again);
+    // A request has no format, so it lacks the checksum that the trial format adds to an entry.
+    let request = Bytes::copy_from_slice(&again[COMMAND_HEADER_BYTES..]);
     // The header has the format of the cluster, which can be newer than the command needs.
     let format = header_format(payload).unwrap();
     assert!(header_format(&again).unwrap() <= format, "{command:?}");
     set_header(&mut again, format, &origin);
     assert_eq!(again, payload, "{command:?}");
-    assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)), Ok((command, restriction)));
+    assert_eq!(decode_request(request), Ok((command, restriction)));
     true
 }
 
@@ -514,4 +516,19 @@ fn queue(input: &mut CaseReader<'_>) -> bytes::Bytes {
 
 fn span(input: &mut CaseReader<'_>) -> u64 {
     input.number().min(MAX_TTL_MS)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate::internals::TRIAL_FORMAT;
+
+    use super::*;
+
+    /// A corruption would have to guess the checksum, so the fixed cases do not reach this format.
+    #[test]
+    fn a_command_in_the_trial_format_is_valid() {
+        let mut payload = Command::Compact { revision: Revision::new(1) }.encode();
+        set_header(&mut payload, TRIAL_FORMAT, &origin(&mut CaseReader::new(&[])));
+        assert!(check_round_trip(&payload.freeze()));
+    }
 }

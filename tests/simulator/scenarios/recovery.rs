@@ -12,7 +12,7 @@ use quorate::{Access, Config, ErrorKind, KeyRange, Store};
 use quorate_sim::network::{Congestion, PauseQueues};
 use quorate_sim::node::SimNode;
 use quorate_sim::rng::SimRng;
-use quorate_sim::{Builder, Faults, Seed};
+use quorate_sim::{Builder, Cluster, Faults, Seed};
 
 /// The election timeout.
 const SECOND: Duration = Duration::from_secs(1);
@@ -56,13 +56,16 @@ impl Scenario {
     ) -> Arc<Mutex<Option<Duration>>> {
         let slowest = Arc::<Mutex<Option<Duration>>>::default();
         let result = Arc::clone(&slowest);
-        let cluster = self.cluster.clone();
+        // An endless task that holds its cluster would keep it in memory.
+        let simulation = Arc::downgrade(&self.cluster.shared);
+        let clock = self.cluster.clock();
         self.cluster.spawn(async move {
             for number in 0..u64::MAX {
-                let clock = cluster.clock();
+                let clock = clock.clone();
                 clock.sleep(SECOND * value_bytes / bytes_per_second).await;
                 let put = store.put(format!("key {number}"), vec![7; value_bytes as usize]);
                 let slowest = Arc::clone(&slowest);
+                let cluster = Cluster { shared: simulation.upgrade().unwrap() };
                 cluster.spawn(async move {
                     let start = clock.now();
                     let latency = put.await.map_or(Duration::MAX, |_| clock.now() - start);
@@ -97,6 +100,18 @@ impl Scenario {
         let connect = |number| self.cluster.connect(&format!("c{number}"), Access::all()).wait();
         (0..count).map(|number| connect(number).unwrap()).collect()
     }
+}
+
+/// At full effort, the clusters of all seeds would otherwise need gigabytes.
+#[test]
+fn steady_writes_do_not_keep_their_cluster_in_memory() {
+    let scenario = ordered(0, default_timers);
+    let slowest = scenario.write_steadily(scenario.store(&scenario.leader), 100, 1_000);
+    scenario.run(SECOND);
+    assert!(slowest.lock().is_some());
+    let simulation = Arc::downgrade(&scenario.cluster.shared);
+    drop(scenario);
+    assert_eq!(simulation.strong_count(), 0);
 }
 
 /// LIN-40: Writes fill half of the links of the leader, which drop to a tenth for a while.

@@ -199,7 +199,7 @@ impl<'a> JobKey<'a> {
     pub(super) fn buffered(self, part: JobPart) -> KeyBuffer {
         let name = part.name();
         let mut key: KeyBuffer =
-            smallvec::from_elem(0, self.queue.len() + name.len() + self.id.len());
+            SmallVec::from_elem(0, self.queue.len() + name.len() + self.id.len());
         let mut rest = &mut key[..];
         for piece in [self.queue, name, self.id] {
             rest.put_slice(piece);

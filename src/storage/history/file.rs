@@ -128,7 +128,7 @@ impl HistoryFile {
     /// block is in the page cache.
     pub(super) fn try_read(&self, stub: &Record) -> Option<Record> {
         let span = self.span(self.block_of(stub.position())?);
-        let mut block: SmallVec<u8, { 2 * BLOCK_BYTES }> = smallvec::from_elem(0, span_len(&span));
+        let mut block: SmallVec<u8, { 2 * BLOCK_BYTES }> = SmallVec::from_elem(0, span_len(&span));
         let read = self.claim.open_handle()?.try_read_at(span.start, &mut block).ok()?;
         frame_items(&block[..read]).find_map(|item| stub.with_value(item))
     }

@@ -45,8 +45,8 @@ step() {
   step_commands[$1]=$(printf ' %q' "${@:2}")
 }
 
-# background_step NAME COMMAND...: declares a long check that needs little processor time. The later
-# steps run beside it, and its output follows theirs.
+# background_step NAME COMMAND...: declares a long check that leaves processor time to others. The
+# later steps run beside it, and its output follows theirs.
 background_step() {
   step "$@"
   step_modes[$1]=background

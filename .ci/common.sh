@@ -1,7 +1,7 @@
 # The settings and functions that `.ci/run` and `.ci/full` share.
 
 # The commit of the last release. Its fixtures are frozen, and a cluster must upgrade from it.
-LAST_RELEASE=cca8cb24f97bfbad495c5800793924d11a40a35c
+LAST_RELEASE=b7e497aa0f4e6849c2bdff7383b184a94b28e500
 
 if [[ "${CI:-}" == "true" ]]; then
   export CARGO_INCREMENTAL=0

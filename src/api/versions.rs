@@ -51,8 +51,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// - [`is_invalid`](Error::is_invalid) if `version` is not a semantic version of up to 64
-    ///   bytes.
+    /// - [`is_invalid`](Error::is_invalid) if `version` is not a valid
+    ///   [version](crate::Config::application_version), or has a part after `+`.
     /// - [`Timeout`](ErrorKind::Timeout) after the timeout. The message names the processes that
     ///   are too old. It names clients only if the handle may read all keys.
     /// - [`Lost`](ErrorKind::Lost) on a fenced handle, as in `lead`, if the call must wait and the
@@ -61,7 +61,7 @@ impl Store {
     ///   [`Refused`](ErrorKind::Refused).
     #[doc(alias("version_gate", "ServersMeetMinimumVersion", "migration"))]
     pub fn wait_for_version(&self, version: &str) -> Call<()> {
-        let parsed = ApplicationVersion::parse("the version", version);
+        let parsed = ApplicationVersion::parse_minimum(version);
         let wait = Call::new(self, async move |context| {
             wait_for_version(&context.for_retries(), parsed.map_err(Error::invalid)?).await
         });

@@ -132,8 +132,16 @@ impl Config {
     /// [`Store::wait_for_version`](crate::Store::wait_for_version) waits for it.
     ///
     /// It is a [semantic version](https://semver.org) of up to 64 bytes, so `1.10.0` is newer than
-    /// `1.9.0`, and `2.0.0-rc.1` is older than `2.0.0`. `v1.2` means `1.2.0`. Default: none, which
-    /// is older than any version.
+    /// `1.9.0`, and `2.0.0-rc.1` is older than `2.0.0`. `v1.2` means `1.2.0`, `rc10` is newer than
+    /// `rc9`, and a part after `+` has no order. Default: none, which is older than any version.
+    ///
+    /// A text that would get a wrong order is refused:
+    ///
+    /// | text | write instead |
+    /// |---|---|
+    /// | a digit after the first `-`, as in `2027-1-9` | `2027.1.9`, or `1.2.0-rc.1` |
+    /// | a hash, or a first number of more than six digits | `1.2.0+abc1234` |
+    /// | the output of `git describe`, such as `v1.2.0-5-gabc1234` | `1.2.1-dev.5+gabc1234` |
     ///
     /// ```
     /// let config = quorate::Config::new("a", "/var/lib/app/a");

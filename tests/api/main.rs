@@ -84,6 +84,7 @@ mod unknown_fields;
 mod unnamed_members;
 mod values_on_disk;
 mod verification;
+mod version_order;
 mod versions;
 mod via;
 mod watch;

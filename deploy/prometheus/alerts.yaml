@@ -175,6 +175,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The work of a role keeps failing}
+      - alert: QuorateUndecodableRecord
+        expr: quorate_alarm{kind="undecodable_record"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: An index cannot decode a record}
       - alert: QuorateScheduleAhead
         expr: max by (namespace, job, cluster, exported_cluster, kind) (quorate_alarm{kind="schedule_ahead"}) == 1
         for: 1m

@@ -142,6 +142,10 @@ alarm_kinds! {
     RoleStalled = "role_stalled",
     /// The work of a role on this node has failed three times within the last five minutes.
     RoleFailing = "role_failing",
+    /// An index of a cache on this node has found a record that it cannot decode.
+    ///
+    /// The alarm ends when the record changes, or when the index is dropped.
+    UndecodableRecord = "undecodable_record",
     /// The cursor of a schedule is more than a minute ahead of the wall clock of this node.
     ScheduleAhead = "schedule_ahead",
     /// A schedule that is not paused makes no jobs: a run has been overdue for a minute.

@@ -37,6 +37,7 @@ pub mod sync;
 #[cfg(feature = "serde")]
 pub mod text_or_bytes;
 pub mod time;
+pub mod undecodable_records;
 pub mod vec_map;
 pub mod vfs;
 pub mod waker_set;

@@ -14,6 +14,7 @@ use super::poll_records::PollRecords;
 use super::replaced_schedules::ReplacedSchedules;
 use super::sync::Mutex;
 use super::time::Instant;
+use super::undecodable_records::UndecodableRecords;
 
 /// The number of names of each kind that have their own record. Further names share one record.
 const MAX_NAMES: usize = 50;
@@ -40,6 +41,7 @@ pub struct RoleRecords {
     /// The polls of each running loop.
     pub polls: PollRecords,
     pub replaced_schedules: ReplacedSchedules,
+    pub undecodable_records: UndecodableRecords,
 }
 
 /// The record of one role.

@@ -18,6 +18,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The name of the metrics recorder in the message that is logged if the recorder panics.
 const RECORDER: &str = "the metrics recorder";
 
+/// The kinds of alarms that a client can raise.
+const CLIENT_ALARMS: [AlarmKind; 4] = [
+    AlarmKind::RoleStalled,
+    AlarmKind::RoleFailing,
+    AlarmKind::UndecodableRecord,
+    AlarmKind::ScheduleReplaced,
+];
+
 pub(crate) const CLIENTS: &str = "quorate_clients";
 pub(crate) const CLIENTS_DESCRIPTION: &str =
     "clients in this process: connected, reconnecting or refused";
@@ -75,12 +83,13 @@ impl ClientMetrics {
         }
         let labels = [Label::new("cluster", cluster.to_string()), Label::new("member", "")];
         self.roles.publish(roles, &labels, &mut gauges);
-        let alarms = roles.alarms(now, |_| true);
-        // A runner of schedules has no gauge, but can have an alarm.
+        let mut alarms = roles.alarms(now, |_| true);
+        alarms.extend(roles.undecodable_records.alarms(|_| true));
+        // A runner of schedules or an index has no gauge, but can have an alarm.
         if gauges.is_empty() && alarms.is_empty() {
             return gauges;
         }
-        for kind in [AlarmKind::RoleStalled, AlarmKind::RoleFailing, AlarmKind::ScheduleReplaced] {
+        for kind in CLIENT_ALARMS {
             let labels = [&labels[..], &[Label::new("kind", kind.name())]].concat();
             let is_raised = alarms.iter().any(|alarm| alarm.kind == kind);
             gauges.insert(Key::from_parts("quorate_alarm", labels), is_raised.into());

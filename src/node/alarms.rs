@@ -1,7 +1,7 @@
 //! Computes `Node::alarms`, the one list that the metrics, the dashboard and the CLI show.
 //!
 //! Each status computes the list anew, so a condition must be cheap: it uses counters and indexes,
-//! and reads no keys. A new kind needs an entry in `base/alarm.rs`, a condition here, and a rule in
+//! and scans no keys. A new kind needs an entry in `base/alarm.rs`, a condition here, and a rule in
 //! `deploy/prometheus/alerts.yaml`.
 
 use std::collections::BTreeSet;
@@ -60,6 +60,7 @@ pub(super) struct AlarmInput {
     /// This node's setting for the number of voters, if the autopilot moves the votes.
     wanted_voters: Option<usize>,
     role_alarms: Vec<Alarm>,
+    record_alarms: Vec<Alarm>,
 }
 
 impl AlarmInput {
@@ -75,6 +76,12 @@ impl AlarmInput {
         let unclaimed = jobs.unclaimed_queues(readable).map(with_counts);
         // The name of a client belongs to no range, so only a caller that reads everything sees it.
         let owners = core.machine().leases().large_owners().take_while(|_| readable.is_all());
+        // An index notices a repair only in its next look-up, which may never come.
+        let record_alarms = node.roles.undecodable_records.alarms(|record| {
+            let stored = || core.machine().mvcc().view().get(&record.key);
+            readable.contains(&record.key)
+                && stored().is_some_and(|kv| kv.mod_revision() == record.mod_revision)
+        });
         Self {
             members: core.member_list(),
             lagging_voters: core.lagging_voters(),
@@ -95,6 +102,7 @@ impl AlarmInput {
             large_owners: owners.take(MAX_OBJECTS).collect(),
             wanted_voters: core.wanted_voters(),
             role_alarms: node.roles.alarms(node.clock.now(), |key| readable.contains(key)),
+            record_alarms,
         }
     }
 
@@ -255,9 +263,9 @@ impl AlarmInput {
         })
     }
 
-    /// Returns the alarms about roles, clients, schedules and queues.
+    /// Returns the alarms about roles, records, clients, schedules and queues.
     fn object_alarms(&self) -> Vec<Alarm> {
-        let mut alarms = self.role_alarms.clone();
+        let mut alarms = [&self.role_alarms[..], &self.record_alarms].concat();
         for (owner, percent) in &self.large_owners {
             let problem = format!(
                 "the leases of the client \"{}\" take {percent} % of the limit for its keys with \

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate::alarm::Alarm;
 use quorate::internals::repetitions;
 use quorate::typed::{Codec, CodecError, Json};
-use quorate::{ErrorKind, Op};
+use quorate::{Access, ErrorKind, KeyRange, Op};
 
-use super::cluster::{SOON, TIMEOUT};
+use super::administration::admin;
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says};
 use super::records::fill;
 use super::via::{Via, test_both};
 
@@ -15,6 +17,7 @@ test_both! {
     async:
     an_index_matches_the_data_after_any_writes,
     a_look_up_decodes_only_its_result_and_the_changes,
+    a_look_up_fails_while_a_record_cannot_be_decoded,
     a_record_whose_function_panics_hides_no_other,
 }
 
@@ -25,7 +28,7 @@ async fn an_index_matches_the_data_after_any_writes(via: Via) -> anyhow::Result<
     let writer = stores[1].scoped("l/");
     writer.put("first", "[1,1]").await?;
     let cache = lists.cache(..).await?;
-    let index = cache.index(Vec::clone).await?;
+    let index = cache.index(Vec::clone).await?.skip_undecodable();
 
     let mut rng = fastrand::Rng::with_seed(7);
     for _ in 0..repetitions(200_u32).max(30) {
@@ -89,12 +92,102 @@ async fn a_look_up_decodes_only_its_result_and_the_changes(via: Via) -> anyhow::
     Ok(())
 }
 
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Task {
+    worker: String,
+    state: TaskState,
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+enum TaskState {
+    Running,
+}
+
+const RUNNING_TASK: &str = r#"{"worker":"ada","state":"Running"}"#;
+const NEWER_TASK: &str = r#"{"worker":"ada","state":"Secret"}"#;
+
+/// HLP-33
+async fn a_look_up_fails_while_a_record_cannot_be_decoded(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let store = store.scoped("tasks/");
+    store.put("7", NEWER_TASK).await?;
+    let cache = store.typed::<Task>().cache(..).await?;
+    let index = cache.index(|task| [task.worker.clone()]).await?;
+    let assert_names = |key: &str| {
+        let errors = [index.count("ada").err(), index.keys("ada").err(), index.get("eve").err()];
+        for error in errors {
+            let error = error.expect("the look-up fails");
+            let text = error.to_string();
+            assert_eq!(error.kind(), ErrorKind::Undecodable);
+            assert!(text.contains(key) && !text.contains("Secret"), "{text}");
+        }
+    };
+    assert_names("\"7\"");
+
+    store.txn().then([Op::put("7", RUNNING_TASK), Op::put("8", RUNNING_TASK)]).await?;
+    cache.catch_up().await?;
+    assert_eq!(index.count("ada")?, 2);
+
+    store.put("8", NEWER_TASK).await?;
+    cache.catch_up().await?;
+    assert_eq!(index.clone().skip_undecodable().keys("ada")?, ["7"]);
+    assert_names("\"8\"");
+
+    store.delete("8").await?;
+    cache.catch_up().await?;
+    assert_eq!(index.count("ada")?, 1);
+    Ok(())
+}
+
+/// Returns the problems of the alarms about records.
+fn record_alarms(alarms: Vec<Alarm>) -> Vec<String> {
+    let found = alarms.into_iter().filter(|alarm| alarm.kind.name() == "undecodable_record");
+    found.map(|alarm| alarm.problem).collect()
+}
+
+/// HLP-33
+#[tokio::test]
+async fn an_alarm_names_an_undecodable_record_until_it_changes() -> anyhow::Result<()> {
+    let (cluster, store) = Via::Node.open_single();
+    let node = cluster.at(0);
+    let alarms = || record_alarms(node.alarms());
+    let store = store.scoped("tasks/");
+    store.put("7", NEWER_TASK).await?;
+    let cache = store.typed::<Task>().cache(..).await?;
+    let by_worker = cache.index(|task| [task.worker.clone()]).await?;
+    let by_length = cache.index(|task| [task.worker.len()]).await?.skip_undecodable();
+    assert_eq!(alarms(), [r#"an index cannot read the record "tasks/7""#]);
+
+    for (prefix, count) in [("tasks/", 1), ("other/", 0)] {
+        let caller = admin(&node, Access::none().read(KeyRange::prefix(prefix)));
+        assert_eq!(record_alarms(caller.summary()?.alarms).len(), count, "{prefix}");
+    }
+
+    // The repair ends the alarm, although no look-up follows.
+    store.put("7", RUNNING_TASK).await?;
+    assert_eq!(alarms(), [""; 0]);
+
+    for key in 0..100 {
+        store.put(format!("{key:02}"), NEWER_TASK).await?;
+    }
+    assert!(by_worker.count("ada").is_err());
+    assert_eq!(alarms().len(), 5);
+    drop(by_worker);
+    assert_eq!(alarms().len(), 0);
+    assert_eq!((by_length.count(&3)?, alarms().len()), (1, 5));
+    drop(by_length);
+    assert_eq!(alarms(), [""; 0]);
+    Ok(())
+}
+
 /// HLP-33
 async fn a_record_whose_function_panics_hides_no_other(via: Via) -> anyhow::Result<()> {
     let (cluster, store) = via.open_single();
     fill(&store, 3).await?;
     let cache = store.typed::<u32>().cache(..).await?;
     let index = cache.index(|number| [100 / number > 0]).await?;
+    assert_says(&index.keys(&true).unwrap_err(), "has panicked for the value of \"0000\"");
+    let index = index.skip_undecodable();
     assert_eq!(index.keys(&true)?, ["0001", "0002"]);
     store.txn().then([Op::put("0000", "5"), Op::put("0001", "0"), Op::put("0003", "5")]).await?;
     cache.catch_up().await?;

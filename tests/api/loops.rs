@@ -178,6 +178,12 @@ fn a_cache_fails_only_the_reads_of_a_corrupt_value(via: Via) {
         assert_eq!(cache.get("key/intact").unwrap().unwrap().value(), long("intact").as_bytes());
         assert_eq!(cache.len().unwrap(), 2);
     }
+    // HLP-33: the corrupt value could have any term.
+    let numbers = store.typed::<u32>().cache("key/corrupt").wait().unwrap();
+    let index = numbers.index(|number| [*number]).wait().unwrap();
+    assert!(index.count(&7).unwrap_err().is_corrupt());
+    assert_eq!(index.skip_undecodable().count(&7).unwrap(), 0);
+
     let written = store.put("key/corrupt", "new").wait().unwrap().header.revision;
     for cache in &caches {
         cache.wait_for(written).timeout(TIMEOUT).wait().unwrap();

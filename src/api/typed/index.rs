@@ -19,11 +19,16 @@ use crate::base::application_code::contain_panic;
 use crate::base::escaped::Escaped;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
-use crate::error::Result;
+use crate::base::undecodable_records::UndecodableRecord;
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValue;
 
 /// The number of records that a new index takes before it lets other tasks run.
 const STEP_RECORDS: usize = 512;
+
+/// How many undecodable records an index reports. The alarms name fewer, and show the next ones
+/// when these are repaired.
+const MAX_REPORTED_RECORDS: usize = 64;
 
 /// Finds the records of a [`TypedCache`] by terms of the type `K`, such as their owners.
 ///
@@ -40,9 +45,14 @@ const STEP_RECORDS: usize = 512;
 ///
 /// # Errors
 ///
-/// The errors of [`Cache`](crate::watch::Cache). A corrupt value fails the look-ups of the terms
-/// that it last had. A record that cannot be decoded, or for which the function panics, has no
-/// terms, and is logged.
+/// The errors of [`Cache`](crate::watch::Cache), and [`Undecodable`](ErrorKind::Undecodable) while
+/// the cache has a record that cannot be decoded, or for which the function panics. Such a record
+/// could have any term, so it fails all look-ups, unless they [skip](Self::skip_undecodable) it. So
+/// does a corrupt value. The error names the key.
+///
+/// The index logs an undecodable record when it finds it, and raises an
+/// [alarm](crate::alarm::AlarmKind::UndecodableRecord). A client has that alarm in its metrics,
+/// until the first look-up after the repair.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -65,6 +75,7 @@ const STEP_RECORDS: usize = 512;
 #[doc(alias("Indexer", "secondary index"))]
 pub struct CacheIndex<K, T, C = Json> {
     shared: Arc<IndexShared<K, T, C>>,
+    skips_undecodable: bool,
 }
 
 struct IndexShared<K, T, C> {
@@ -85,6 +96,10 @@ struct IndexEntries<K> {
     /// The terms of each record that has some. They are kept, because another call of the function
     /// could return others, and so leave entries behind.
     by_record: BTreeMap<CacheEntry, Terms<K>>,
+    /// The records whose terms are unknown, with the causes.
+    undecodable: BTreeMap<CacheEntry, Error>,
+    /// Keeps the alarm about the first of these records raised.
+    report: Option<Arc<[UndecodableRecord]>>,
 }
 
 impl<T: 'static, C: Codec<T>> TypedCache<T, C> {
@@ -114,6 +129,8 @@ impl<T: 'static, C: Codec<T>> TypedCache<T, C> {
                 entries: Mutex::new(IndexEntries {
                     by_term: BTreeMap::new(),
                     by_record: BTreeMap::new(),
+                    undecodable: BTreeMap::new(),
+                    report: None,
                 }),
                 log: LogLimit::default(),
             };
@@ -122,12 +139,34 @@ impl<T: 'static, C: Codec<T>> TypedCache<T, C> {
                 shared.apply(&mut shared.entries.lock(), shared.feed.take(STEP_RECORDS));
                 yield_now().await;
             }
-            Ok(CacheIndex { shared: Arc::new(shared) })
+            Ok(CacheIndex { shared: Arc::new(shared), skips_undecodable: false })
         })
     }
 }
 
 impl<K: Ord + Clone, T, C: Codec<T>> CacheIndex<K, T, C> {
+    /// Makes the look-ups of this handle leave out the records that cannot be decoded.
+    ///
+    /// Use it where an incomplete result is better than none, for example while a newer version of
+    /// your program writes a new variant. The alarm is raised all the same. A corrupt value then
+    /// fails only the look-ups of the terms that it last had. Earlier clones are not affected.
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// store.put("mail", "not a number").await?;
+    /// store.put("web", "8080").await?;
+    ///
+    /// let by_port = store.typed::<u16>().cache(..).await?.index(|port| [*port]).await?;
+    /// assert!(by_port.count(&8080).is_err());
+    /// assert_eq!(by_port.skip_undecodable().count(&8080)?, 1);
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
+    /// ```
+    #[must_use]
+    pub fn skip_undecodable(self) -> Self {
+        Self { skips_undecodable: true, ..self }
+    }
+
     /// Returns the records that have `term`, in ascending order of their keys.
     ///
     /// # Errors
@@ -181,8 +220,20 @@ impl<K: Ord + Clone, T, C: Codec<T>> CacheIndex<K, T, C> {
         let (changes, unreadable) = shared.feed.take_all();
         shared.apply(&mut entries, changes);
 
-        let Some(found) = entries.by_term.get(term) else { return Ok(read(&BTreeSet::new())) };
-        match unreadable.into_iter().find(|(key, _)| found.contains(key.as_slice())) {
+        if !self.skips_undecodable
+            && let Some(cause) = entries.undecodable.values().next()
+        {
+            let mut error = cause.clone();
+            error.add_note(
+                "the index cannot tell whether this record matches: repair or delete it, or call \
+                 skip_undecodable",
+            );
+            return Err(error);
+        }
+        let none = BTreeSet::new();
+        let found = entries.by_term.get(term).unwrap_or(&none);
+        let fails_look_up = |key: &[u8]| !self.skips_undecodable || found.contains(key);
+        match unreadable.into_iter().find(|(key, _)| fails_look_up(key)) {
             Some((_, error)) => Err(error),
             None => Ok(read(found)),
         }
@@ -191,26 +242,65 @@ impl<K: Ord + Clone, T, C: Codec<T>> CacheIndex<K, T, C> {
 
 impl<K: Ord + Clone, T, C: Codec<T>> IndexShared<K, T, C> {
     fn apply(&self, entries: &mut IndexEntries<K>, changes: impl IntoIterator<Item = CacheChange>) {
+        let mut is_report_outdated = false;
         for change in changes {
             entries.remove(change.key());
+            is_report_outdated |= entries.undecodable.remove(change.key()).is_some();
             let CacheChange::Put { kv, .. } = change else { continue };
-            // A panic must not lose the other changes, which the feed no longer has.
-            contain_panic("the function of an index", || self.add(entries, kv));
+            if let Err(error) = self.add(entries, &kv) {
+                self.log_undecodable(&error);
+                entries.undecodable.insert(CacheEntry(kv), error);
+                is_report_outdated = true;
+            }
+        }
+        if is_report_outdated {
+            entries.report = self.report(&entries.undecodable);
         }
     }
 
-    fn add(&self, entries: &mut IndexEntries<K>, kv: KeyValue) {
-        match decode_kv(&self.records.codec, &kv) {
-            Ok(value) => entries.insert(CacheEntry(kv), (self.terms_of)(&value)),
-            Err(error) => {
-                let Some(hidden) = self.log.admit(self.records.store().now()) else { return };
-                let scope = self.records.store().scope().prefix().escape_ascii();
-                tracing::warn!(
-                    scope = %Escaped(&scope), error = %Escaped(&error), hidden,
-                    "an index leaves out a record"
-                );
-            }
+    fn add(&self, entries: &mut IndexEntries<K>, kv: &KeyValue) -> Result<()> {
+        let mut added = None;
+        // A panic must not lose the other changes, which the feed no longer has.
+        contain_panic("the function of an index", || {
+            added = Some(match decode_kv(&self.records.codec, kv) {
+                Ok(value) => {
+                    entries.insert(CacheEntry(kv.clone()), (self.terms_of)(&value));
+                    Ok(())
+                }
+                Err(error) => Err(error),
+            });
+        });
+        added.unwrap_or_else(|| {
+            let key = kv.key().escape_ascii();
+            let text = format!("the function of an index has panicked for the value of \"{key}\"");
+            Err(Error::new(ErrorKind::Undecodable, text))
+        })
+    }
+
+    fn log_undecodable(&self, error: &Error) {
+        let store = self.records.store();
+        let Some(hidden) = self.log.admit(store.now()) else { return };
+        let scope = store.scope().prefix().escape_ascii();
+        // A subscriber that panics must not lose the other changes either.
+        contain_panic("the subscriber of the log", || {
+            tracing::warn!(
+                scope = %Escaped(&scope), error = %Escaped(error), hidden,
+                "an index cannot read a record"
+            );
+        });
+    }
+
+    /// Raises the alarm about the first of `records`, until the result is dropped.
+    fn report(&self, records: &BTreeMap<CacheEntry, Error>) -> Option<Arc<[UndecodableRecord]>> {
+        if records.is_empty() {
+            return None;
         }
+        let store = self.records.store();
+        let first = records.keys().take(MAX_REPORTED_RECORDS).map(|CacheEntry(kv)| {
+            let key = [store.scope().prefix(), kv.key()].concat();
+            UndecodableRecord { key, mod_revision: kv.mod_revision() }
+        });
+        Some(store.backend().roles().undecodable_records.add(first.collect()))
     }
 }
 
@@ -238,7 +328,7 @@ impl<K: Ord + Clone> IndexEntries<K> {
 
 impl<K, T, C> Clone for CacheIndex<K, T, C> {
     fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared) }
+        Self { shared: Arc::clone(&self.shared), skips_undecodable: self.skips_undecodable }
     }
 }
 

@@ -398,6 +398,25 @@ fn the_clients_of_a_process_add_up_their_roles_and_alarms() {
     });
 }
 
+/// HLP-33
+#[cfg(feature = "serde")]
+#[test]
+fn a_client_publishes_the_alarm_of_an_index() {
+    let (node, store) = crate::api::tests::fake::stepping::responding_node();
+    store.put("web", "not a number").wait().unwrap();
+    let cache = store.typed::<u16>().cache(..).wait().unwrap();
+    let _index = cache.index(|port| [*port]).wait().unwrap();
+
+    let recorder = TextRecorder::default();
+    let cluster = ClusterId::new(1);
+    let mut metrics = ClientMetrics::default();
+    metrics::with_local_recorder(&recorder, || {
+        metrics.publish(Instant::default(), cluster, &ConnectionState::Connected, node.roles());
+    });
+    let alarm = alarm_series(cluster, "", AlarmKind::UndecodableRecord);
+    assert_eq!(value(&recorder.render(), &alarm), "1");
+}
+
 /// A recorder with a bug.
 struct PanickingRecorder;
 

@@ -35,8 +35,9 @@ impl Scheduler {
     pub async fn open(store: &Store) -> quorate::Result<Self> {
         let tasks = store.scoped("tasks/").typed::<Task>().cache(..).await?;
         let workers = store.scoped("workers/").typed::<Worker>().cache(..).await?;
-        let by_worker = tasks.index(|task| task.worker.clone()).await?;
-        let by_state = tasks.index(|task| [task.state]).await?;
+        // A task of a newer version must not stop all others. An alarm names it.
+        let by_worker = tasks.index(|task| task.worker.clone()).await?.skip_undecodable();
+        let by_state = tasks.index(|task| [task.state]).await?.skip_undecodable();
         Ok(Self { tasks, workers, by_worker, by_state })
     }
 
@@ -74,6 +75,7 @@ impl Scheduler {
 
     fn least_busy_worker(&self) -> quorate::Result<Option<String>> {
         let names = self.workers.range(..)?.into_iter().flatten().map(|worker| worker.value.name);
-        Ok(names.min_by_key(|name| self.by_worker.count(name).ok()))
+        let loads = names.map(|name| Ok((self.by_worker.count(&name)?, name)));
+        Ok(loads.collect::<quorate::Result<Vec<_>>>()?.into_iter().min().map(|(_, name)| name))
     }
 }

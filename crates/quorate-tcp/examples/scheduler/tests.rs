@@ -96,6 +96,33 @@ async fn tasks_follow_the_workers_that_join_and_leave() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn a_task_of_the_next_version_is_an_alarm_and_stops_no_other() -> anyhow::Result<()> {
+    let cluster = LocalCluster::open(1).await?;
+    let store = cluster.store(0)?;
+    let newer = json!({"id": "1", "command": "backup", "state": "paused", "worker": "ada"});
+    store.put("tasks/1", newer.to_string()).await?;
+    let scheduler = Scheduler::open(&store).await?;
+
+    let requests = async {
+        add_worker(&scheduler, "ada").await;
+        add_task(&scheduler, "2", "").await?;
+        wait_until(&scheduler, || Ok(scheduler.by_state.count(&TaskState::Assigned)? == 1)).await?;
+        let listed = api::tasks_of_worker(State(scheduler.clone()), Path("ada".into())).await;
+        assert_eq!(listed.map(ids), Ok(vec!["2".into()]));
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        ended = scheduler.assign(&store) => anyhow::bail!("the controller has ended: {ended:?}"),
+        result = requests => result?,
+    }
+    assert_eq!(store.get("tasks/1").await?.kv.map(|kv| kv.version()), Some(1));
+    let mut alarms = cluster.node(0)?.alarms();
+    alarms.retain(|alarm| alarm.kind.name() == "undecodable_record");
+    assert!(matches!(&alarms[..], [alarm] if alarm.problem.contains("tasks/1")), "{alarms:?}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_listing_has_each_task_although_its_pages_come_from_all_replicas() -> anyhow::Result<()> {
     let cluster = LocalCluster::open(3).await?;
     let mut replicas = Vec::new();
@@ -135,7 +162,7 @@ async fn the_migration_waits_for_version_2_resumes_and_runs_once() -> anyhow::Re
     };
     let store = cluster.store(0)?;
     let scheduler = Scheduler::open(&store).await?;
-    let unmigrated = scheduler.tasks.index(|task| [task.priority]).await?;
+    let unmigrated = scheduler.tasks.index(|task| [task.priority]).await?.skip_undecodable();
     add_old_tasks(&scheduler, 1_000).await?;
     scheduler.tasks.store().store().put("0050-broken", "not a task").await?;
 

@@ -180,11 +180,12 @@ impl ReadQuery for GetQuery {
                 break (revision, kv, missing);
             }
         };
-        // The header reports the current revision, even if the read was at an older revision.
-        let header = Header::new(store, self.at.map_or(read_revision, |_| reader.revision()));
+        let header = Header::new(store, read_revision);
+        let current_revision = self.at.map_or(read_revision, |_| reader.revision());
         Ok(store.finish_read(kv, missing, deadline, move |store, kv| GetResponse {
             header,
             kv: kv.map(|kv| store.scope().strip_kv(kv)),
+            current_revision,
         }))
     }
 }
@@ -295,6 +296,9 @@ impl RangeRead {
     /// Pass the [`next`](RangeResponse::next) of the previous page, and repeat the range and the
     /// options. All pages then show the revision of the first one, so no key is missed or repeated.
     /// With the opposite [`order`](Self::order), the read returns the keys before the cursor.
+    ///
+    /// The header of each page has that revision. To receive the later changes,
+    /// [watch](crate::watch::Watch::from_revision) the range from `header.revision.next()` on.
     ///
     /// A member that has reached that revision needs no request to the Raft leader. The
     /// [`count`](RangeResponse::count) covers only the keys after the cursor.
@@ -451,7 +455,6 @@ impl ReadQuery for RangeQuery {
         reader: &MvccReader,
         deadline: Option<Instant>,
     ) -> Result<Steps<RangeResponse>> {
-        // The header reports the current revision, even if the read was at an older revision.
         let current = self.prepared().at.map(|_| reader.revision());
         let asked = self.asked.clone();
         read_in_steps(store, reader, self.prepared(), deadline, move |store, page| {
@@ -466,21 +469,25 @@ impl From<RangeRead> for Op {
     }
 }
 
-pub(super) fn get_response(store: &Store, revision: Revision, mut page: RangePage) -> GetResponse {
+pub(super) fn get_response(
+    store: &Store,
+    current_revision: Revision,
+    mut page: RangePage,
+) -> GetResponse {
     let kv = page.kvs.pop().map(|kv| store.scope().strip_kv(kv));
-    GetResponse { header: Header::new(store, revision), kv }
+    GetResponse { header: Header::new(store, page.revision), kv, current_revision }
 }
 
 pub(super) fn range_response(
     store: &Store,
     asked: &PagedQuery,
-    revision: Revision,
+    current_revision: Revision,
     page: RangePage,
 ) -> RangeResponse {
-    let header = Header::new(store, revision);
+    let header = Header::new(store, page.revision);
     let next = asked.next_cursor(store, &page);
     let kvs = store.scope().strip_kvs(page.kvs);
-    RangeResponse { header, kvs, more: page.more, count: page.count, next }
+    RangeResponse { header, kvs, more: page.more, count: page.count, next, current_revision }
 }
 
 /// Returns the request with which a client reads a range.

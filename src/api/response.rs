@@ -21,7 +21,8 @@ pub struct Header {
     /// The Raft term of the member when it responded.
     pub term: Term,
     /// For a write, the revision that it created, or the current revision if it changed nothing.
-    /// For a read, the current revision of the store, even if the read was at an older revision.
+    /// For a read of keys, the revision that it shows, which is an older one with `at` or a cursor.
+    /// So a watcher that starts at the next revision misses no change.
     pub revision: Revision,
 }
 
@@ -61,10 +62,12 @@ impl PutResponse {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GetResponse {
-    /// The member that has responded, and its current revision.
+    /// The member that has responded, and the revision that was read.
     pub header: Header,
     /// The key and its value, or `None` if the key does not exist at the revision that was read.
     pub kv: Option<KeyValue>,
+    /// The newest revision of the member, which etcd has in its header.
+    pub current_revision: Revision,
 }
 
 impl GetResponse {
@@ -84,7 +87,7 @@ impl GetResponse {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RangeResponse {
-    /// The member that has responded, and its current revision.
+    /// The member that has responded, and the revision of the keys. All pages have the same one.
     pub header: Header,
     /// The keys and their values, all at one revision, in the requested order. The default order is
     /// ascending. Empty with [`RangeRead::count_only`](crate::kv::RangeRead::count_only).
@@ -97,6 +100,8 @@ pub struct RangeResponse {
     /// The cursor for the [next page](crate::kv::RangeRead::after). `None` after the last page, and
     /// if the read is not sorted by key.
     pub next: Option<Cursor>,
+    /// The newest revision of the member, which etcd has in its header.
+    pub current_revision: Revision,
 }
 
 impl IntoIterator for RangeResponse {

@@ -338,7 +338,7 @@ impl From<DecodeError> for Error {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct TypedRangeResponse<T> {
-    /// The member that has responded, and its current revision.
+    /// The member that has responded, and the revision of the keys. All pages have the same one.
     pub header: Header,
     /// The keys with their decoded values, in the requested order. The default order is ascending.
     pub kvs: Vec<Result<Typed<T>, DecodeError>>,
@@ -588,7 +588,7 @@ fn decode_range<T>(
     codec: &StoreCodec<impl Codec<T>>,
     response: Result<RangeResponse>,
 ) -> Result<TypedRangeResponse<T>> {
-    let RangeResponse { header, kvs, more, count, next } = response?;
+    let RangeResponse { header, kvs, more, count, next, .. } = response?;
     Ok(TypedRangeResponse { header, kvs: decode_items(codec, kvs), more, count, next })
 }
 

@@ -118,7 +118,7 @@ fn history(store: &Store) {
     let gone = store.delete("h").wait().unwrap().header.revision;
     let at = |revision: Revision| {
         let read = store.get("h").at(revision).wait().unwrap();
-        assert_eq!(read.header.revision, gone, "the header must contain the current revision");
+        assert_eq!((read.header.revision, read.current_revision), (revision, gone));
         read.kv.map(|kv| kv.value().to_vec())
     };
     assert_eq!(at(first), Some(b"one".to_vec()));

@@ -10,6 +10,8 @@ use super::via::{Via, test_both};
 test_both! {
     async:
     pages_show_one_revision_on_all_members_in_both_orders,
+    a_watcher_continues_from_any_page_without_a_gap,
+    a_read_has_the_revision_of_its_data_in_its_header,
     the_opposite_order_returns_the_previous_page,
     pages_keep_the_filters_and_the_reserved_keys_of_their_range,
     an_altered_or_foreign_cursor_is_refused,
@@ -44,6 +46,61 @@ async fn pages_show_one_revision_on_all_members_in_both_orders(via: Via) -> anyh
         }
         assert_eq!(listed, expected);
     }
+    Ok(())
+}
+
+/// KV-58, SEL-7
+async fn a_watcher_continues_from_any_page_without_a_gap(via: Via) -> anyhow::Result<()> {
+    let (_cluster, stores) = via.open(3);
+    stores[0].txn().then(["a", "b", "c"].map(|key| stores[0].put(key, "1"))).await?;
+    let first = stores[0].range(..).limit(2).await?;
+    stores[0].put("c", "2").await?;
+
+    let store = &stores[1];
+    store.put("d", "1").await?;
+    let read = || store.range(..).limit(2).after(first.next.clone());
+    let second = read().await?;
+    assert_eq!((keys(&second), second.kvs[0].value()), (vec!["c".to_owned()], b"1".as_slice()));
+    let headers = [
+        second.header,
+        store.typed::<u32>().range(..).after(first.next.clone()).await?.header,
+        store.txn().then(read()).await?.range(0)?.header,
+        store.txn().then((store.put("e", "1"), read())).await?.range(1)?.header,
+    ];
+    for header in headers {
+        assert_eq!(header.revision, first.header.revision);
+        let mut watcher = store.watch(..).from_revision(header.revision.next()).start()?;
+        let batch = watcher.next().await.unwrap()?;
+        let kv = batch.events()[0].kv();
+        assert_eq!((kv.key(), kv.value()), (b"c".as_slice(), b"2".as_slice()));
+    }
+    Ok(())
+}
+
+/// SEL-7, SEL-8
+async fn a_read_has_the_revision_of_its_data_in_its_header(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let old = store.put("a", "1").await?.header.revision;
+    let new = store.put("a", "2").await?.header.revision;
+    for (at, expected) in [(old, old), (new, new), (quorate::Revision::new(0), new)] {
+        let get = || store.get("a").at(at);
+        let range = || store.range(..).limit(1).at(at);
+        let both = store.txn().then((get(), range())).await?;
+        let gets = [get().await?, both.get(0)?.clone()];
+        let ranges = [range().await?, both.range(1)?.clone()];
+        assert_eq!(gets.each_ref().map(|got| got.header.revision), [expected; 2]);
+        assert_eq!(ranges.each_ref().map(|page| page.header.revision), [expected; 2]);
+        assert_eq!(gets.map(|got| got.current_revision), [new; 2]);
+        assert_eq!(ranges.map(|page| page.current_revision), [new; 2]);
+        assert_eq!(store.chunks(..).at(at).await?.revision(), expected);
+    }
+
+    // A read in a transaction shows the writes before it.
+    let done = store.txn().then((store.range(..), store.put("a", "3"), store.range(..))).await?;
+    assert_eq!(
+        [done.range(0)?, done.range(2)?].map(|page| page.header.revision),
+        [new, new.next()]
+    );
     Ok(())
 }
 

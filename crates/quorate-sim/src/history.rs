@@ -108,7 +108,7 @@ pub enum Operation {
     },
 }
 
-/// The response to a call. `revision` is the revision in its header.
+/// The response to a call. `revision` is the member's current revision, or that of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallResponse {
     Put {
@@ -450,11 +450,11 @@ impl_from_responses! {
         prev: to_kvs(&response.prev_kvs),
     };
     GetResponse => |response| Self::Get {
-        revision: response.header.revision,
+        revision: response.current_revision,
         kv: response.kv.as_ref().map(Kv::from),
     };
     RangeResponse => |response| Self::Range {
-        revision: response.header.revision,
+        revision: response.current_revision,
         kvs: to_kvs(&response.kvs),
         more: response.more,
         count: response.count,

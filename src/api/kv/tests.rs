@@ -169,18 +169,19 @@ fn a_read_sees_what_was_written_before_its_round_ended() {
 /// SEL-7, INV-3: the read returns the state at the requested revision, and the header has the
 /// current one.
 #[test]
-fn read_headers_have_the_current_revision() {
+fn a_read_has_its_own_revision_and_the_current_one() {
     let (_, store) = filled();
     let newest = store.get("a").wait().unwrap();
     assert_eq!((newest.header.revision, newest.kv.unwrap().mod_revision()), (rev(4), rev(4)));
     let old = store.get("a").at(rev(2)).wait().unwrap();
-    assert_eq!((old.header.revision, old.kv.unwrap().value()), (rev(4), b"1".as_slice()));
+    assert_eq!(old.header.revision, rev(2));
+    assert_eq!((old.current_revision, old.kv.unwrap().value()), (rev(4), b"1".as_slice()));
     let none = store.get("b").at(rev(2)).wait().unwrap();
-    assert_eq!((none.header.revision, none.kv), (rev(4), None));
+    assert_eq!((none.current_revision, none.kv), (rev(4), None));
     let range = store.range(..).at(rev(3)).wait().unwrap();
-    assert_eq!((range.header.revision, values(&range.kvs)), (rev(4), vec![b"1".as_slice(), b"2"]));
+    assert_eq!((range.current_revision, values(&range.kvs)), (rev(4), vec![b"1".as_slice(), b"2"]));
     let count = store.range(..).at(rev(2)).count_only().wait().unwrap();
-    assert_eq!((count.header.revision, count.count), (rev(4), 1));
+    assert_eq!((count.current_revision, count.count), (rev(4), 1));
 }
 
 /// KV-2, ERR-9, ERR-10.

@@ -110,8 +110,9 @@ impl Watch {
     /// it waits for that revision and leaves out all changes before it. By default, and with 0, it
     /// delivers every change after the highest revision that this member or client has seen.
     ///
-    /// To receive exactly the changes after a write, pass the revision of the write + 1. This works
-    /// on any member. The option has no effect on [`list`](Self::list).
+    /// To receive exactly the changes after a write, a read or any page of a listing, pass
+    /// `header.revision.next()` of its response. This works on any member. The option has no effect
+    /// on [`list`](Self::list).
     pub fn from_revision(mut self, revision: Revision) -> Self {
         self.spec.from = Some(revision).filter(|revision| revision.get() > 0);
         self

@@ -51,7 +51,7 @@ fn range_read(store: &Store, range: KeyRange, at: Option<Revision>) -> RangeRead
 fn format_range(response: &RangeResponse) -> String {
     let kvs: Vec<String> = response.kvs.iter().map(output::key_value).collect();
     let kvs = if kvs.is_empty() { "nothing".to_owned() } else { kvs.join(" ") };
-    format!("{kvs}, revision {}", response.header.revision)
+    format!("{kvs}, revision {}", response.current_revision)
 }
 
 impl ClusterScript {

@@ -2,6 +2,7 @@
 //! numbers are unsigned.
 
 use bytes::Bytes;
+use quorate::kv::RangeResponse;
 use quorate::{Header, KeyRange, KeyValue, LeaseId, Revision};
 
 use super::error::EtcdError;
@@ -16,6 +17,13 @@ pub(super) fn header(header: Header) -> Option<ResponseHeader> {
         revision: signed(header.revision.get()),
         raft_term: header.term.get(),
     })
+}
+
+/// Returns the header of a range. In etcd, it has the current revision, also for an older state.
+pub(super) fn range_header(response: &RangeResponse) -> Option<ResponseHeader> {
+    let mut current = response.header;
+    current.revision = response.current_revision;
+    header(current)
 }
 
 pub(super) fn key_value(kv: &KeyValue) -> mvccpb::KeyValue {

@@ -239,7 +239,7 @@ pub(super) fn delete_op(request: pb::DeleteRangeRequest) -> Result<Op, EtcdError
 pub(super) fn range_response(response: &RangeResponse) -> pb::RangeResponse {
     counter!(counters::RANGES).increment(1);
     pb::RangeResponse {
-        header: convert::header(response.header),
+        header: convert::range_header(response),
         kvs: response.kvs.iter().map(convert::key_value).collect(),
         more: response.more,
         count: convert::signed(response.count),

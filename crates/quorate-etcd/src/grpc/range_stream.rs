@@ -37,7 +37,7 @@ pub(super) async fn start(
     // This member has applied the revision, so the following pages need no quorum.
     request.serializable = true;
 
-    let header = convert::header(first.header);
+    let header = convert::range_header(&first);
     let count = convert::signed(first.count);
     let last = pb::RangeResponse { header, count, ..pb::RangeResponse::default() };
     let mut pages = RangePages { store, request, unread, page: Vec::new().into_iter(), last };

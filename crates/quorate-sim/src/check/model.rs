@@ -190,7 +190,7 @@ impl Model {
 
     /// Returns the response to a read that executes at revision `now`, even if `now` is compacted.
     ///
-    /// The header contains `now`, even if the read requests an older revision (`SEL-7`).
+    /// The response contains `now`, even if the read requests an older revision (`SEL-7`).
     pub fn read(&self, op: &Operation, now: Revision) -> CallResponse {
         match op {
             Operation::Get { key, at, .. } => {

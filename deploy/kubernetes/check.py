@@ -2,7 +2,9 @@
 """Checks updates, rollbacks, services and resources with the real controllers of Kubernetes.
 
 No container runs: this script sets the status of the pods, as a kubelet does, and serves their
-metrics. It installs Kubernetes and etcd from conda-forge into `target/interop`. Needs openssl and
+metrics. `update.sh` has only the permissions that its header lists.
+
+The check installs Kubernetes and etcd from conda-forge into `target/interop`. Needs openssl and
 micromamba.
 """
 
@@ -11,6 +13,7 @@ import contextlib
 import http.server
 import json
 import os
+import re
 import secrets
 import ssl
 import subprocess
@@ -34,6 +37,11 @@ PODS = ["store-0", "store-1", "store-2"]
 OLD, NEW = "1.0", "2.0"
 QUORUM = 2
 TIMEOUT_SECONDS = 120
+# The body with which `/ready/member` fails.
+[NOT_READY] = re.findall(r'"(not ready: .*)\\n"',
+                         (HERE.parents[1] / "crates/quorate-tcp/src/http/mod.rs").read_text())
+# Longer than `update.sh` waits for a pod.
+HANG_SECONDS = 7
 
 
 def start(stack, log, *command):
@@ -45,6 +53,14 @@ def start(stack, log, *command):
     return process
 
 
+def documented_rules():
+    """Returns the permissions in the header of `update.sh`, as the rules of a role."""
+    script = (HERE / "update.sh").read_text()
+    rows = re.findall(r"^#   (\S+) +([a-z/]+)  +([a-z ]+)$", script, re.MULTILINE)
+    return [{"apiGroups": [group.strip('"')], "resources": [resource], "verbs": verbs.split()}
+            for group, resource, verbs in rows]
+
+
 class PodMetrics(http.server.BaseHTTPRequestHandler):
     """Answers for the pods, as the HTTP proxy of the API server."""
 
@@ -52,9 +68,19 @@ class PodMetrics(http.server.BaseHTTPRequestHandler):
         path = self.headers["X-Forwarded-Uri"]
         [name] = [name for name in PODS if f"/pods/{name}:7002/proxy/" in path]
         store = self.server.store
+        fault = "reset" if store.has_crashed(name) else store.faults.get(name)
+        if fault == "hang":
+            return time.sleep(HANG_SECONDS)
+        if fault == "reset":
+            return None
+        if fault:
+            return self.send_error(fault)
         if path.endswith("/ready/member"):
-            self.send_response(200 if store.works(name) else 503)
-            return self.end_headers()
+            works = store.works(name)
+            self.send_response(200 if works else 503)
+            self.send_header("Content-Type", "text/plain; charset=utf-8")
+            self.end_headers()
+            return self.wfile.write(f"{'ready' if works else NOT_READY}\n".encode())
         raised = store.alarms.get(name, [])
         store.scrapes += 1
         if raised is None:
@@ -78,12 +104,14 @@ class ControlPlane:
         store, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
         key, tokens, config = folder / "accounts.key", folder / "tokens.csv", folder / "kubeconfig"
         packages.run("openssl", "genrsa", "-out", key, 2048)
-        tokens.write_text(f"{self.token},admin,admin,system:masters\n")
+        updater_token = secrets.token_hex(16)
+        tokens.write_text(f"{self.token},admin,admin,system:masters\n{updater_token},updater,2\n")
         server = {"server": self.url, "certificate-authority": str(self.authority)}
         config.write_text(json.dumps({
             "apiVersion": "v1", "kind": "Config", "current-context": "check",
             "clusters": [{"name": "check", "cluster": server}],
-            "users": [{"name": "check", "user": {"token": self.token}}],
+            "users": [{"name": "check", "user": {"token": self.token}},
+                      {"name": "updater", "user": {"token": updater_token}}],
             "contexts": [{"name": "check", "context": {"cluster": "check", "user": "check"}}]}))
         os.environ.update(KUBECONFIG=str(config), KUBECACHEDIR=str(folder / "cache"))
 
@@ -145,6 +173,10 @@ class Store:
         self.broken = set()
         # Such a pod does not become ready either, but its member works.
         self.held = set()
+        # The container of such a pod exits at each start.
+        self.crashing = set()
+        # What the API server gets from the probes of a pod: "hang", "reset" or a status of a proxy.
+        self.faults = {}
         # The kinds of the alarms of each pod, or `None` for a pod that serves no metrics.
         self.alarms = {}
         self.scrapes = 0
@@ -154,12 +186,20 @@ class Store:
         labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in modes}
         metadata = {"name": namespace, "labels": labels}
         plane.call("POST", "/api/v1/namespaces", {"metadata": metadata})
+        self.grant(documented_rules())
+        self.kubectl("create", "rolebinding", "updater", "--role=updater", "--user=updater")
         self.kubectl("apply", "--warnings-as-errors", "-f", manifests)
         self.wait_for_ready(dict.fromkeys(PODS, OLD))
         self.needed = QUORUM
 
     def kubectl(self, *arguments, **options):
         return packages.run("kubectl", "--namespace", self.namespace, *arguments, **options)
+
+    def grant(self, rules):
+        """Replaces the permissions of `update.sh`."""
+        role = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role",
+                "metadata": {"name": "updater"}, "rules": rules}
+        self.kubectl("apply", "-f", "-", input=json.dumps(role))
 
     def get(self, group, path):
         return self.plane.call("GET", f"{group}/namespaces/{self.namespace}/{path}")
@@ -173,7 +213,7 @@ class Store:
             f"the quorum is lost: working {working}, stopping {stopping}"
         for name, pod in self.pods.items():
             path = f"/api/v1/namespaces/{self.namespace}/pods/{name}"
-            is_healthy = (name, version_of(pod)) not in self.broken | self.held
+            is_healthy = (name, version_of(pod)) not in self.broken | self.held | self.crashing
             if name in stopping:
                 # A real stop takes long enough for the controller of the budget to notice it.
                 budgets = self.get("/apis/policy/v1", "poddisruptionbudgets")["items"]
@@ -185,7 +225,10 @@ class Store:
             elif pod["status"]["phase"] == "Pending" or is_ready(pod) != is_healthy:
                 ready = is_healthy and pod["status"]["phase"] == "Running"
                 address = f"10.0.0.{PODS.index(name) + 1}"
+                containers = [{"name": "sidecar", "started": True},
+                              {"name": "store", "started": not self.has_crashed(name)}]
                 self.plane.call("PATCH", f"{path}/status", {"status": {
+                    "containerStatuses": containers,
                     "phase": "Running", "podIP": address, "podIPs": [{"ip": address}],
                     "conditions": [{"type": "Ready", "status": str(ready)}]}})
 
@@ -203,7 +246,10 @@ class Store:
         pod = self.pods.get(name)
         if not pod or is_stopping(pod) or pod["status"]["phase"] != "Running":
             return False
-        return (name, version_of(pod)) not in self.broken
+        return (name, version_of(pod)) not in self.broken | self.crashing
+
+    def has_crashed(self, name):
+        return name in self.pods and (name, version_of(self.pods[name])) in self.crashing
 
     def running(self):
         """Returns the version of each pod whose member works."""
@@ -240,7 +286,7 @@ class Store:
         if self.updater:
             self.updater.kill()
         self.updater = start(self.stack, self.log, HERE / "update.sh", "-n", self.namespace,
-                             *flags)
+                             "--user", "updater", *flags)
 
     def wait_for_output(self, text):
         self.wait(f"update.sh to print {text!r}", lambda: text in self.log.read_text())
@@ -357,6 +403,45 @@ def rollback_of_a_held_voter_waits_for_alarms(store):
     store.finish_update(OLD)
 
 
+def update_waits_for_a_pod_whose_state_is_unknown(store):
+    # The budget allows the eviction of the held voter, but the writes need it while another lags.
+    store.held.add(("store-2", OLD))
+    store.alarms = {"store-0": ["voter_lagging"]}
+    store.wait_for_ready(dict.fromkeys(PODS[:2], OLD))
+    store.needed = len(PODS)
+    store.apply_new_image()
+    unknown = "cannot tell whether the member of store-2 works: .*"
+
+    def expect_wait(reason):
+        store.start_update()
+        store.wait(reason, lambda: re.search(unknown + reason, store.log.read_text()))
+
+    store.grant([rule for rule in documented_rules() if rule["resources"] != ["pods/proxy"]])
+    expect_wait("Forbidden")
+    store.grant(documented_rules())
+    for fault, reason in [("hang", "(?i:timeout|deadline)"), ("reset", "error trying to reach"),
+                          (503, "ServiceUnavailable"), (404, "NotFound")]:
+        store.faults = {"store-2": fault}
+        expect_wait(reason)
+
+    store.faults = {}
+    store.wait_for_output("store-0 has the alarm voter_lagging")
+    store.needed = QUORUM
+    store.alarms = {}
+    store.finish_update(NEW)
+
+
+def rollback_replaces_a_crashing_pod_that_cannot_answer(store):
+    store.crashing.add(("store-2", NEW))
+    store.apply_new_image()
+    store.start_update()
+    store.wait("a crashing pod", lambda: (
+        store.has_crashed("store-2") and store.pods["store-2"]["status"]["phase"] == "Running"))
+    store.alarms = {"store-0": ["voter_lagging"]}
+    store.kubectl("rollout", "undo", "statefulset/store")
+    store.finish_update(OLD)
+
+
 def update_replaces_several_held_pods(store):
     store.held = {(name, OLD) for name in PODS[:2]}
     status = lambda: store.get("/apis/policy/v1", "poddisruptionbudgets/store")["status"]
@@ -411,6 +496,8 @@ SCENARIOS = [update_completes, update_waits_for_an_unready_pod,
              rollback_replaces_the_unready_pod_first, update_waits_for_alarms,
              alarms_do_not_delay_an_unready_pod, rollback_of_a_held_voter_waits_for_alarms,
              rollback_replaces_a_lagging_member_despite_its_alarm,
+             update_waits_for_a_pod_whose_state_is_unknown,
+             rollback_replaces_a_crashing_pod_that_cannot_answer,
              update_replaces_several_held_pods, update_needs_the_budget,
              clients_reach_only_ready_pods, pods_reserve_what_they_may_use]
 
@@ -432,13 +519,17 @@ def passes(scenario, plane, manifests):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--manifests", type=Path, default=HERE, help="default: this folder")
-    manifests = parser.parse_args().manifests
+    parser.add_argument("filter", nargs="?", default="", help="a part of the names of scenarios")
+    arguments = parser.parse_args()
+    scenarios = [scenario for scenario in SCENARIOS if arguments.filter in scenario.__name__]
+    if not scenarios:
+        parser.error(f"no scenario has {arguments.filter!r} in its name")
     programs = packages.conda_forge(TARGET / "interop/kubernetes-control-plane", *PACKAGES)
     os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         plane = ControlPlane(stack, folder)
-        results = [passes(scenario, plane, manifests) for scenario in SCENARIOS]
+        results = [passes(scenario, plane, arguments.manifests) for scenario in scenarios]
     sys.exit(0 if all(results) else 1)
 
 

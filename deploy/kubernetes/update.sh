@@ -10,10 +10,18 @@
 # A pod is *held* if its member works, but its application keeps it unready. The budget counts such
 # a pod as down, so it refuses every eviction while two pods are held. The script then deletes one.
 #
-# The script needs permission to create `pods/eviction`, to get `pods/proxy` and to delete `pods`.
-# The API server must reach the port of the probes, where the script reads the alarms.
+# The API server must reach the port of the probes, where the script reads the state of each member.
+# The script needs these permissions in the namespace:
+#
+#   API group  resource              verbs
+#   apps       statefulsets          get
+#   policy     poddisruptionbudgets  get
+#   ""         pods                  list delete
+#   ""         pods/eviction         create
+#   ""         pods/proxy            get
 set -euo pipefail
 name=store
+container=store
 probes_port=7002
 # After a restart, the members need several election timeouts to notice a cut link or a lag.
 # If you have raised the election timeout, set this to ten election timeouts.
@@ -44,15 +52,27 @@ evict() {
   esac
 }
 
-# get_path POD PATH: prints what a pod serves on its port for probes, or why it has failed.
+# get_path POD PATH FLAG...: prints what a pod serves on its port for probes, or why it has failed.
 get_path() {
-  "${kubectl[@]}" get --request-timeout 5s \
+  "${kubectl[@]}" get --request-timeout 5s "${@:3}" \
     --raw "/api/v1/namespaces/$namespace/pods/$1:$probes_port/proxy/$2" 2>&1
 }
 
-# is_held POD: succeeds if the member of an unready pod is ready.
-is_held() {
-  get_path "$1" ready/member >/dev/null
+# member_state POD: prints `held` or `failed` for an unready pod, or why its state is unknown.
+#
+# The status 503 can also come from the API server or from a proxy, while the member votes. Only the
+# body shows that the member has answered, and kubectl prints the body only at this verbosity.
+member_state() {
+  local output
+  if grep -q "^$1 .* stopped$" <<<"$pods"; then
+    echo failed
+  elif output=$(get_path "$1" ready/member -v=8); then
+    echo held
+  elif [[ $output == *"not ready: see"* ]]; then
+    echo failed
+  else
+    echo "cannot tell whether the member of $1 works: $(tail -n 1 <<<"$output")"
+  fi
 }
 
 # find_risks POD...: prints a line for each reason why the restart of a pod could stop the writes.
@@ -82,11 +102,15 @@ while true; do
   IFS=, read -r namespace replicas generation observed revision <<<"$state"
   # Without a budget that covers the pods, the API server would allow every eviction.
   covered=$("${kubectl[@]}" get poddisruptionbudget $name -o jsonpath='{.status.expectedPods}')
-  # Each line has the name of a pod that is not stopping, its revision, and its readiness.
+  # Each line has the name of a pod that is not stopping, its revision, and its readiness. It ends
+  # with `stopped` if the container does not run, or has not passed its startup probe.
   pods=$("${kubectl[@]}" get pods -l app=$name -o go-template='
     {{- range .items}}{{if not .metadata.deletionTimestamp}}
       {{- .metadata.name}} {{index .metadata.labels "controller-revision-hash"}}
-      {{- range .status.conditions}}{{if eq .type "Ready"}} {{.status}}{{end}}{{end}}{{"\n"}}
+      {{- range .status.conditions}}{{if eq .type "Ready"}} {{.status}}{{end}}{{end}}
+      {{- range .status.containerStatuses}}
+        {{- if and (eq .name "'$container'") (not .started)}} stopped{{end}}
+      {{- else}} stopped{{end}}{{"\n"}}
     {{- end}}{{end}}' | { grep -E "^$name-[0-9]+ " || true; } | sort -r)
   outdated=$(awk -v revision="$revision" 'NF && $2 != revision { print $1 }' <<<"$pods")
   finished=$(grep -c " $revision True$" <<<"$pods" || true)
@@ -94,13 +118,19 @@ while true; do
   unready=$(awk 'NF && $3 != "True" { print $1 }' <<<"$pods")
 
   # The unready pods that are held, and those whose member does not work. Spaces surround each name.
-  held=' ' failed=' '
+  # Any other unready pod may have a voter that the quorum needs, and has a line in `unknown`.
+  held=' ' failed=' ' unknown=
   for pod in $unready; do
-    if $checks_alarms && is_held "$pod"; then held+="$pod "; else failed+="$pod "; fi
+    if $checks_alarms; then state=$(member_state "$pod"); else state=failed; fi
+    case $state in
+      held) held+="$pod " ;;
+      failed) failed+="$pod " ;;
+      *) unknown+=$'\n'"  $state" ;;
+    esac
   done
   # A working member is replaced only while all members work, and an unready one comes first.
   candidates=
-  if $checks_alarms && [[ $failed == ' ' ]] && ((count >= replicas)); then
+  if $checks_alarms && [[ $failed == ' ' && -z $unknown ]] && ((count >= replicas)); then
     for pod in $outdated; do
       if [[ $held == ' ' || $held == *" $pod "* ]]; then candidates+=" $pod"; fi
     done
@@ -149,7 +179,11 @@ $risks"
       fi
       refused+=" $pod"
     done
-    report "$progress${refused:+, and the disruption budget protects$refused}"
+    if [[ -n $unknown && -n $refused ]]; then
+      report "waiting, because a restart could stop the writes (--ignore-alarms continues):$unknown"
+    else
+      report "$progress${refused:+, and the disruption budget protects$refused}"
+    fi
   fi
   sleep 2
 done

@@ -417,3 +417,10 @@ fn a_restricted_item_is_detected() {
     }
     assert_no_errors(&bad("src/base/ids.rs", "// std::net\nfn f() { aircraft::x(\"std::fs\") }"));
 }
+
+/// SCH-8: a patch release of `croner` has changed what stored patterns mean.
+#[test]
+fn no_lock_file_chooses_the_version_of_croner() {
+    let manifest = &SourceTree::load().get("Cargo.toml").unwrap().text;
+    assert!(manifest.contains("\ncroner = { version = \"="), "require an exact version of croner");
+}

@@ -86,6 +86,68 @@ pub(crate) fn check_pattern(pattern: &str) -> Result<()> {
     })
 }
 
+/// Fails for a valid pattern to which cron programs give different meanings.
+pub(crate) fn check_unambiguous(pattern: &str) -> Result<()> {
+    let fields = Vec::from_iter(pattern.split_whitespace());
+    // A nickname such as `@daily` has no fields.
+    let [time @ .., days, months, weekdays] = &fields[..] else { return Ok(()) };
+    let rewritten =
+        |days: &str, weekdays: &str| format!("{} {days} {months} {weekdays}", time.join(" "));
+    let problem = if let Some(closed) = close_open_steps(weekdays) {
+        format!(
+            "a step of weekdays without an end can include Sunday or not: write {:?}, or list the \
+             weekdays",
+            rewritten(days, &closed)
+        )
+    } else if let Some([days, weekdays]) = require_both_days(days, weekdays) {
+        format!(
+            "with a step after a star, a day must match both the day and the weekday, or only one \
+             of them: write {:?} for both, or a range instead of the star for one",
+            rewritten(&days, &weekdays)
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!("the cron pattern {pattern:?} is ambiguous, because {problem}")))
+}
+
+/// Returns the field of weekdays with an end for each step such as `1/2`, if it has such a step.
+fn close_open_steps(weekdays: &str) -> Option<String> {
+    let close = |item: &str| {
+        let (start, step) = item.split_once('/')?;
+        let end = match start.trim_start_matches('+') {
+            "" | "*" | "?" => return None,
+            range if range.contains('-') => return None,
+            "7" => "7",
+            name if name.starts_with(char::is_alphabetic) => "SAT",
+            _ => "6",
+        };
+        Some(format!("{start}-{end}/{step}"))
+    };
+    let items = weekdays.split(',').map(|item| close(item).unwrap_or_else(|| item.to_owned()));
+    Some(Vec::from_iter(items).join(",")).filter(|closed| closed != weekdays)
+}
+
+/// Returns the days and the weekdays with the meaning that they have in cron, if that differs.
+///
+/// In cron, a day must match both fields if one of them begins with a star. In `croner`, that is
+/// so only for a star without a step, or with `+` before the weekdays.
+fn require_both_days(days: &str, weekdays: &str) -> Option<[String; 2]> {
+    let fields = [days, weekdays].map(|field| field.replace('?', "*"));
+    let is_star = |field: &String| field.split(',').next() == Some("*");
+    let has_step = |field: &String| field.starts_with("*/") || field.starts_with('/');
+    if weekdays.starts_with('+') || fields.iter().any(is_star) || !fields.iter().any(has_step) {
+        return None;
+    }
+    match fields.map(|field| field == "*/1") {
+        // Each day matches in both meanings.
+        [true, true] => None,
+        [true, false] => Some(["*".to_owned(), weekdays.to_owned()]),
+        [false, true] => Some([days.to_owned(), "*".to_owned()]),
+        [false, false] => Some([days.to_owned(), format!("+{weekdays}")]),
+    }
+}
+
 /// Describes a blank next to an operator, if it is clear what was meant.
 ///
 /// `croner` accepts a step as a field of its own, so that such a blank shifts the earlier fields.

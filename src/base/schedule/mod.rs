@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 #[cfg(feature = "cron")]
-pub(crate) use self::cron::check_pattern;
+pub(crate) use self::cron::{check_pattern, check_unambiguous};
 pub(crate) use self::timetable::{Timetable, Timing};
 use super::codec::{ByteReader, decode_all, impl_encode};
 use super::sync::OnceLock;

@@ -26,6 +26,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::future::join_all;
 
+use super::definition::check_change;
 use super::record::{ScheduleDefinition, ScheduleRecord};
 use super::{StoredRecord, end_of_records, read_stored};
 use crate::api::call::CallContext;
@@ -198,6 +199,10 @@ impl<'a> Declarer<'a> {
             };
             if !writes {
                 return Ok(DeclarationOutcome::Done);
+            }
+            // Later declarations only restore a definition that was accepted at the start.
+            if is_start {
+                check_change(name, old.timing(), &new.timing)?;
             }
             if !is_same && cause == DeclarationCause::AuthorEnded {
                 return Ok(DeclarationOutcome::Deferred);

@@ -33,6 +33,8 @@ const MAX_MISSED_RUNS: u16 = 1000;
 /// - The pattern is invalid or never matches, or the zone is unknown.
 /// - The pattern has a blank before a step, as in `* /5 * * * *`, or a step that is too large for
 ///   its field, as in `*/90 * * * *`. The error says what to write.
+/// - Cron programs read the pattern differently, as with `0 9 * * 1/2` and `0 3 */2 * MON`. The
+///   error says what to write. A schedule that is stored with this pattern can keep it.
 /// - The job has one of the options `id`, `id_window`, `ordering_key`, `coalesce`, `at` and
 ///   `keep_outcome`.
 /// - The job has a `delay`, although each run replaces the run that waits. A delay needs
@@ -170,12 +172,31 @@ impl Schedule {
         });
         match checked {
             Ok(definition) => Ok((name, definition)),
-            Err(error) => Err(Error::new(
-                error.kind(),
-                format!("cannot declare the schedule {name:?}: {error}"),
-            )),
+            Err(error) => Err(declaration_error(&name, &error)),
         }
     }
+}
+
+/// Fails if a declaration would give the schedule an ambiguous pattern that it does not have yet.
+///
+/// Programs declare their schedules at each start. Refusing the stored pattern would end their
+/// runners, and so stop all schedules.
+pub(super) fn check_change(name: &str, stored: Option<&Timing>, new: &Timing) -> Result<()> {
+    let checked: Result<()> = match (stored, new) {
+        (Some(Timing::Cron { pattern: old, .. }), Timing::Cron { pattern, .. })
+            if old == pattern =>
+        {
+            Ok(())
+        }
+        #[cfg(feature = "cron")]
+        (_, Timing::Cron { pattern, .. }) => crate::base::schedule::check_unambiguous(pattern),
+        _ => Ok(()),
+    };
+    checked.map_err(|error| declaration_error(name, &error))
+}
+
+fn declaration_error(name: &str, cause: &Error) -> Error {
+    Error::new(cause.kind(), format!("cannot declare the schedule {name:?}: {cause}"))
 }
 
 fn check_limits(definition: &ScheduleDefinition) -> Result<()> {

@@ -45,6 +45,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 use self::declarer::{delete_author, has_author};
+use self::definition::check_change;
 pub use self::definition::{MissedRuns, Schedule};
 use self::deletion::{delete_record, was_deleted};
 pub use self::info::{ScheduleInfo, ScheduleSummary};
@@ -56,6 +57,7 @@ use crate::api::call::{Call, CallContext};
 use crate::api::watch::RangeContents;
 use crate::api::{KeyRange, ReservedKey, ReservedKind, Store};
 use crate::base::ids::Revision;
+use crate::base::schedule::Timing;
 use crate::base::wall_clock::WallClock;
 use crate::coordination::queue::KeyCondition;
 use crate::error::{Error, ErrorKind, Result};
@@ -141,6 +143,7 @@ impl Schedules {
             let (name, definition) = checked?;
             loop {
                 let (stored, revision) = read_stored(&context, &name).await?;
+                check_change(&name, stored.timing(), &definition.timing)?;
                 let is_same = stored.has_definition(&definition);
                 if is_same && !has_author(&context, &name, &definition).await? {
                     return Ok(false);
@@ -321,6 +324,13 @@ enum StoredRecord {
 impl StoredRecord {
     fn has_definition(&self, definition: &ScheduleDefinition) -> bool {
         matches!(self, Self::Decoded(record) if record.definition == *definition)
+    }
+
+    fn timing(&self) -> Option<&Timing> {
+        match self {
+            Self::Decoded(record) => Some(&record.definition.timing),
+            Self::Missing | Self::Deleted | Self::Corrupt | Self::Undecodable => None,
+        }
     }
 
     /// Returns the record with which a declaration replaces this one.

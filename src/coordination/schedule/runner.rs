@@ -68,7 +68,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 ///
 /// # Errors
 ///
-/// - the errors of [`Schedule`](super::Schedule), immediately, if a given schedule is invalid
+/// - the errors of [`Schedule`](super::Schedule), at the start, if a given schedule is invalid
 /// - [`is_invalid`](Error::is_invalid) if two given schedules have the same name
 /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) without the
 ///   [access](crate::Access::schedules) to the schedules

@@ -196,7 +196,7 @@ fn a_pattern_that_does_not_mean_what_it_seems_to_is_refused_with_what_to_write()
         "30/60 */24 * * *",
         "*/45 * * * *",
         "/5 * * * *",
-        "0 0 1 */12 */7",
+        "0 0 * */12 */7",
         "0 5-5/1 ?/2 jan-jun/5 +MON-FRI/2",
         " 0  3 * * * \n",
     ] {
@@ -213,6 +213,185 @@ fn a_stored_pattern_that_a_declaration_refuses_still_runs() {
     }
     bench.run_at(11 * HOUR, &mut bench.start([]));
     assert_eq!(bench.jobs(), [ids("blank", [11]), ids("step", [11])].concat());
+}
+
+/// Returns the days of January 2027 on which a stored pattern is due. The 1st is a Friday.
+fn days_in_january(pattern: &str) -> Vec<u64> {
+    let timing = Timing::Cron { pattern: pattern.into(), zone: "UTC".into() };
+    let timetable = Timetable::new(&timing).unwrap();
+    let start = time("2027-01-01T00:00Z");
+    let is_due = |day: &u64| {
+        timetable.count(start + (day - 1) * 24 * HOUR - 1, start + day * 24 * HOUR - 1) > 0
+    };
+    (1..=31).filter(is_due).collect()
+}
+
+/// SCH-8: stored schedules rely on these rows, so never change one for a release of `croner`.
+#[test]
+fn a_stored_pattern_keeps_its_days() {
+    let all = Vec::from_iter(1..=31);
+    let mondays = [4, 11, 18, 25];
+    let odd_days_and_mondays = [1, 3, 4, 5, 7, 9, 11, 13, 15, 17, 18, 19, 21, 23, 25, 27, 29, 31];
+    let table: [(&str, &[u64]); _] = [
+        ("* * MON", &mondays),
+        ("? * 1", &mondays),
+        ("*,1 * mon", &mondays),
+        ("1,* * MON", &all),
+        ("*/1 * MON", &all),
+        ("1/1 * MON", &all),
+        ("1-31 * MON", &all),
+        ("*/2 * MON", &odd_days_and_mondays),
+        ("/2 * MON", &odd_days_and_mondays),
+        ("*/2 * +MON", &[11, 25]),
+        ("1-7 * +MON", &[4]),
+        ("5 * MON", &[4, 5, 11, 18, 25]),
+        ("5 * ?", &[5]),
+        ("5 * *,MON", &[5]),
+        ("5 * */1", &all),
+        ("5 * */7", &[3, 5, 10, 17, 24, 31]),
+        ("*/10 * *", &[1, 11, 21, 31]),
+        ("2/10 * *", &[2, 12, 22]),
+        ("5-20/7,30 * *", &[5, 12, 19, 30]),
+        ("L * *", &[31]),
+        ("LW * *", &[29]),
+        ("L,LW * *", &[29, 31]),
+        ("2W,10W,31W * *", &[1, 11, 29]),
+        ("* * 0", &[3, 10, 17, 24, 31]),
+        ("* * 7", &[3, 10, 17, 24, 31]),
+        ("* * SUN-SUN", &[3, 10, 17, 24, 31]),
+        ("* * SAT-SUN", &[2, 3, 9, 10, 16, 17, 23, 24, 30, 31]),
+        ("* * */4", &[3, 7, 10, 14, 17, 21, 24, 28, 31]),
+        ("* * 1-7/6", &[3, 4, 10, 11, 17, 18, 24, 25, 31]),
+        ("* * MON/6", &mondays),
+        ("* * FRI#2", &[8]),
+        ("* * 7#5", &[31]),
+        ("* * MON-WED#1", &[4, 5, 6]),
+        ("* * 5L", &[29]),
+        ("* * FRI#L", &[29]),
+        ("* * 5-6L", &[29, 30]),
+        ("* * 5/2#L", &[29]),
+        ("5 */5 *", &[5]),
+        ("5 JAN-MAR/2 *", &[5]),
+        ("5 2/11 *", &[]),
+    ];
+    for (days, expected) in table {
+        assert_eq!(days_in_january(&format!("0 9 {days}")), expected, "{days}");
+    }
+
+    // An open step ends on Saturday, unless it begins at 7.
+    for start in 0..=7_u64 {
+        for step in 1..=7 {
+            let weekdays = Vec::from_iter((start..=start.max(6)).step_by(step).map(|day| day % 7));
+            let expected =
+                Vec::from_iter((1..=31).filter(|day| weekdays.contains(&((day + 4) % 7))));
+            assert_eq!(days_in_january(&format!("0 9 * * {start}/{step}")), expected);
+        }
+    }
+}
+
+/// SCH-8: stored schedules rely on these rows, so never change one for a release of `croner`.
+#[test]
+fn a_stored_pattern_keeps_its_times() {
+    for (pattern, expected) in [
+        ("*/45 * * * *", ["01-01 00:45:00", "01-01 01:00:00"]),
+        ("*/90 * * * *", ["01-01 01:00:00", "01-01 02:00:00"]),
+        ("/25 1 * * *", ["01-01 01:00:00", "01-01 01:25:00"]),
+        ("50/9 * * * *", ["01-01 00:50:00", "01-01 00:59:00"]),
+        ("*,5 * * * *", ["01-01 00:01:00", "01-01 00:02:00"]),
+        ("* /5 * * * *", ["01-01 00:00:01", "01-01 00:00:02"]),
+        ("50/9 0 0 * * *", ["01-01 00:00:50", "01-01 00:00:59"]),
+        ("0 20/3 * * *", ["01-01 20:00:00", "01-01 23:00:00"]),
+        ("0 0 1 6/6 *", ["06-01 00:00:00", "12-01 00:00:00"]),
+        ("0 0 31 * *", ["01-31 00:00:00", "03-31 00:00:00"]),
+        ("@hourly", ["01-01 01:00:00", "01-01 02:00:00"]),
+        ("@midnight", ["01-02 00:00:00", "01-03 00:00:00"]),
+        ("@weekly", ["01-03 00:00:00", "01-10 00:00:00"]),
+        ("@monthly", ["02-01 00:00:00", "03-01 00:00:00"]),
+        ("@annually", ["01-01 00:00:00", "01-01 00:00:00"]),
+    ] {
+        let timing = Timing::Cron { pattern: pattern.into(), zone: "UTC".into() };
+        let timetable = Timetable::new(&timing).unwrap();
+        let first = timetable.next_after(time("2027-01-01T00:00Z")).unwrap();
+        let due = [first, timetable.next_after(first).unwrap()].map(|due| {
+            let due = Timestamp::from_millisecond(due.try_into().unwrap()).unwrap();
+            due.strftime("%m-%d %T").to_string()
+        });
+        assert_eq!(due, expected, "{pattern}");
+    }
+}
+
+/// SCH-9
+#[test]
+fn a_new_pattern_that_cron_programs_read_differently_is_refused_with_what_to_write() {
+    let bench = ScheduleBench::new();
+    let cron = |pattern: &str| Schedule::cron("a", pattern, bench.job());
+    for (pattern, meant) in [
+        ("0 9 * * 1/2", "0 9 * * 1-6/2"),
+        ("0 0 9 ? * mon/2", "0 0 9 ? * mon-SAT/2"),
+        ("0 9 * * 0,3/2#1", "0 9 * * 0,3-6/2#1"),
+        ("0 9 1-7 * +1/3", "0 9 1-7 * +1-6/3"),
+        ("0 9 * * 7/1", "0 9 * * 7-7/1"),
+        ("0 3 */1 * MON", "0 3 * * MON"),
+        ("0 3 1 * */1", "0 3 1 * *"),
+        ("0 3 */2 * MON", "0 3 */2 * +MON"),
+        ("0 0 3 ?/2,4 * MON", "0 0 3 ?/2,4 * +MON"),
+        ("0 3 1 * */2", "0 3 1 * +*/2"),
+        ("0 3 */2 * */2", "0 3 */2 * +*/2"),
+    ] {
+        let declared = bench.schedules.declare(cron(pattern)).wait().unwrap_err();
+        let run = poll_once(&mut bench.schedules.run([cron(pattern)])).unwrap().unwrap_err();
+        for error in [declared, run] {
+            let text = format!("write {meant:?}");
+            assert!(error.is_invalid() && error.to_string().contains(&text), "{pattern}: {error}");
+        }
+        assert!(bench.schedules.declare(cron(meant)).wait().unwrap(), "{meant}");
+    }
+    for pattern in [
+        "0 9 * * */2",
+        "0 9 ? * */2",
+        "0 9 * * 1-7/2",
+        "0 9 */2 * *",
+        "0 9 */2 * ?",
+        "0 9 1/1 * ?",
+        "0 9 1-31/2 * MON",
+        "0 9 1 */2 MON",
+        "*/1 */1 */1 */1 */1",
+    ] {
+        assert!(bench.schedules.declare(cron(pattern)).wait().unwrap(), "{pattern}");
+    }
+}
+
+/// SCH-9: a program that declares its schedules at each start keeps running after an upgrade.
+#[test]
+fn an_ambiguous_pattern_can_be_declared_where_it_is_stored() {
+    // The clock begins on a Thursday, so both patterns are first due on Friday.
+    for pattern in ["0 3 * * 1/2", "0 3 */1 * MON"] {
+        let bench = ScheduleBench::new();
+        let cron = |name| Schedule::cron(name, pattern, bench.job());
+        bench.store_timing("a", Timing::Cron { pattern: pattern.into(), zone: "UTC".into() });
+        let mut runner = bench.start([cron("a").allow_overlap()]);
+        bench.run_at(27 * HOUR, &mut runner);
+        assert_eq!(bench.jobs(), ids("a", [27]));
+
+        // The runner also restores its pattern after the rollback of another version.
+        let mut other = bench.start([bench.hourly("a")]);
+        bench.run_at(27 * HOUR, &mut other);
+        bench.run_at(27 * HOUR, &mut runner);
+        assert!(!bench.info("a").timing.contains(pattern));
+        let all = bench.store.range(KeyRange::prefix(ReservedKind::Schedule.prefix()));
+        let lease = all.wait().unwrap().kvs.iter().find_map(crate::KeyValue::lease).unwrap();
+        bench.store.revoke(lease).wait().unwrap();
+        drop(other);
+        bench.run_at(27 * HOUR, &mut runner);
+        assert!(bench.info("a").timing.contains(pattern));
+        drop(runner);
+
+        assert!(bench.schedules.declare(cron("a").zone(BERLIN)).wait().unwrap());
+        assert!(!bench.schedules.declare(cron("a").zone(BERLIN)).wait().unwrap());
+        assert!(bench.schedules.declare(cron("b")).wait().unwrap_err().is_invalid());
+        bench.schedules.declare(bench.hourly("a")).wait().unwrap();
+        assert!(bench.schedules.declare(cron("a")).wait().unwrap_err().is_invalid());
+    }
 }
 
 /// SCH-3

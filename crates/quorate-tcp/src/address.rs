@@ -41,7 +41,10 @@ impl<'a> AddressPart<'a> {
     /// Returns the port, if this has the form `HOST:PORT`.
     pub(crate) fn port(self) -> Option<u16> {
         let (host, port) = self.location.rsplit_once(':')?;
-        port.parse().ok().filter(|port| *port != 0 && !host.is_empty() && !self.is_unix())
+        // A list with another separator than the comma also ends with a port.
+        let is_list = host.contains(|letter: char| letter.is_whitespace() || letter == ';');
+        let has_host = !host.is_empty() && !is_list && !self.is_unix();
+        port.parse().ok().filter(|port| *port != 0 && has_host)
     }
 
     /// Returns the host name or the IP address. As in etcd, `unixs://a:1` has the host `a`.

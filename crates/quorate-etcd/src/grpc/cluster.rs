@@ -229,7 +229,7 @@ fn change_error(error: quorate::Error, unresponsive: EtcdError) -> EtcdError {
 fn address(mut urls: Vec<String>) -> Result<String, EtcdError> {
     let is_valid = |url: &String| {
         if let Some(path) = url.strip_prefix("unix://").or_else(|| url.strip_prefix("unixs://")) {
-            return !path.is_empty() && !path.contains(',');
+            return !path.is_empty() && !path.contains(',') && !path.contains("://");
         }
         let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
         let has_port = |uri: Uri| uri.port_u16().is_some() && uri.host() != Some("");

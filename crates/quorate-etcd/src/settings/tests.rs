@@ -80,6 +80,40 @@ fn an_origin_that_no_browser_sends_is_refused() {
 }
 
 #[test]
+fn only_a_comma_separates_urls() {
+    for name in [
+        "advertise-client-urls",
+        "initial-advertise-peer-urls",
+        "listen-client-urls",
+        "listen-client-http-urls",
+        "listen-metrics-urls",
+        "listen-peer-urls",
+    ] {
+        let urls = |text: &str| read_yaml(&format!("{name}: {text:?}"), "")?.urls(name);
+        for separator in [" ", ";", "; ", "\n", "\t", "|"] {
+            for pair in [
+                ["http://a:1", "http://b:2"],
+                ["http://a:1/", "https://b:2/"],
+                ["http://a:1", "b:2"],
+                ["http://[::1]:1", "[::2]:2"],
+                ["http://a", "b:2"],
+                ["unix://a:1", "unix://b:2"],
+            ] {
+                assert_fails(urls(&pair.join(separator)), "separate URLs with commas");
+            }
+        }
+        let valid = "http://a_b-c.example.:1/, https://[fe80::1%25eth0]:2,http://:3,unix:///a b;c";
+        assert_eq!(urls(valid).unwrap().len(), 4);
+    }
+    assert_fails(Url::of_endpoint("a:1 b:2"), "separate URLs with commas");
+    for separator in [" ", ";"] {
+        let list = format!("initial-cluster: default=http://a:1{separator}b=http://b:2");
+        let member = MemberSettings::new(&read_yaml(&list, "").unwrap()).unwrap();
+        assert_fails(member.listed_address(), "separate URLs with commas");
+    }
+}
+
+#[test]
 fn no_command_has_a_setting_twice() {
     for table in [SERVER, GATEWAY, RESTORE] {
         assert_eq!(

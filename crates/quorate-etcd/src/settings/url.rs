@@ -53,12 +53,12 @@ impl FromStr for Url {
                 let host = name.unwrap_or("localhost").to_owned();
                 let path = Some(rest.to_owned());
                 let url = Self { is_https: scheme == "unixs", host, port: 0, path };
-                return (!rest.is_empty()).then_some(url);
+                return (!rest.is_empty() && !rest.contains("://")).then_some(url);
             }
             let (host, port) = rest.trim_end_matches('/').rsplit_once(':')?;
             let is_https = scheme == "https";
             let port = port.parse().ok()?;
-            (is_https || scheme == "http").then(|| Self {
+            ((is_https || scheme == "http") && is_one_host(host)).then(|| Self {
                 is_https,
                 host: host.to_owned(),
                 port,
@@ -66,8 +66,17 @@ impl FromStr for Url {
             })
         };
         let forms = "http://HOST:PORT, https://HOST:PORT, unix://PATH or unixs://PATH";
-        parse().with_context(|| format!("{text:?} must be {forms}"))
+        parse().with_context(|| format!("{text:?} must be {forms}: separate URLs with commas"))
     }
+}
+
+/// Returns whether `text` is empty, a name or an IP address, and so contains no further URL.
+fn is_one_host(text: &str) -> bool {
+    let (text, symbols) = match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(ipv6) => (ipv6, "-._:%"),
+        None => (text, "-._"),
+    };
+    text.chars().all(|letter| letter.is_alphanumeric() || symbols.contains(letter))
 }
 
 impl fmt::Display for Url {

@@ -40,7 +40,16 @@ async fn changes_of_the_members_have_the_errors_of_etcd() {
     attributes.put("client-urls/1", "http://former:1").await.unwrap();
     grpc::publish_client_urls(&member.node, &urls).await.unwrap();
     assert_eq!(attributes.list("client-urls/").await.unwrap().len(), 1);
-    for bad in [&[][..], &["b:1"], &["http://b"], &["http://b:1/c"], &["http://b:1,http://c:1"]] {
+    for bad in [
+        &[][..],
+        &["b:1"],
+        &["http://b"],
+        &["http://b:1/c"],
+        &["http://b:1,http://c:1"],
+        &["http://b:1 http://c:1"],
+        &["http://b:1;c:1"],
+        &["unix://b:1;unix://c:1"],
+    ] {
         let text = "etcdserver: given member URLs are invalid";
         assert_fails(add(&member, bad).await, Code::InvalidArgument, text);
     }

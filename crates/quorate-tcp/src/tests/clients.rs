@@ -160,9 +160,11 @@ fn a_client_works_while_the_runtime_of_the_application_is_blocked() {
 
 #[test]
 fn invalid_seeds_are_reported_at_once_and_a_closed_port_after_the_timeout() {
-    let cases: [(&[&str], &str); 4] = [
+    let cases: [(&[&str], &str); 6] = [
         (&[], "has no seeds"),
         (&["a:1", "b"], "\"b\" is invalid: use HOST:PORT"),
+        (&["a:1 b:2"], "is invalid: use HOST:PORT"),
+        (&["a:1;b:2"], "is invalid: use HOST:PORT"),
         (&["unix:///a"], "is a file"),
         (&["https://a:1"], "needs TLS"),
     ];

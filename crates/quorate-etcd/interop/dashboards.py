@@ -1,7 +1,8 @@
 #!/usr/bin/env -S python3 -B
-"""Runs the queries of etcd's own dashboards and alerts in a Prometheus that scrapes the members.
+"""Runs the queries of dashboards and alerts in a Prometheus that scrapes the members.
 
-The queries come from Debian's source packages of etcd 3.4.23 and 3.5.16. Needs Debian.
+The queries come from `deploy/`, and from Debian's source packages of etcd 3.4.23 and 3.5.16. Needs
+Debian.
 """
 
 import json
@@ -16,13 +17,18 @@ from cluster import (
     argument_parser,
     eventually,
     expect,
+    expect_in,
     free_port,
     http_request,
     run_steps,
 )
 
+SETTINGS = {"metrics": "extensive"}
 # The alerts of etcd 3.4 also cover the v2 API, which these members do not serve.
 V2_METRICS = "etcd_http_"
+DEPLOY = packages.HERE.parents[2] / "deploy"
+# The library's roles, locks, queues and clients, which this program does not offer.
+UNUSED_METRICS = "quorate_(role|lock_|queue_|tcp_client_)"
 
 
 def queries_in(value):
@@ -74,12 +80,12 @@ class Monitoring:
 
     def start(self):
         cluster = self.cluster
-        cluster.start({"metrics": "extensive"})
+        cluster.start(SETTINGS)
         targets = [member.client_url.split("//")[1] for member in cluster.members[:2]]
         (cluster.folder / "alerts.yml").write_text(json.dumps(self.alerts))
         (cluster.folder / "prometheus.yml").write_text(json.dumps({
             "global": {"scrape_interval": "500ms", "evaluation_interval": "500ms"},
-            "rule_files": ["alerts.yml"],
+            "rule_files": ["alerts.yml", str(DEPLOY / "prometheus/alerts.yaml")],
             "scrape_configs": [{"job_name": "etcd", "static_configs": [{"targets": targets}]}],
         }))
         cluster.spawn([self.tools / "prometheus", f"--config.file={cluster.folder}/prometheus.yml",
@@ -92,6 +98,38 @@ class Monitoring:
         for query in self.panels:
             self.wait_for(query)
         print(f"{len(self.panels)} queries of dashboards")
+
+    def each_panel_and_alert_of_quorate_has_its_data(self):
+        text = (DEPLOY / "grafana/dashboard.json").read_text()
+        # A series without these labels is in no panel.
+        for variable, value in [("$cluster|$target_cluster", ".+"), ("$cluster", ""),
+                                ("$member", ".+"), ("$__rate_interval", "1m")]:
+            text = text.replace(variable, value)
+        panels = [panel for panel in json.loads(text)["panels"] if panel["title"] != "Alarms"]
+        queries = [query for query in queries_in(panels) if not re.search(UNUSED_METRICS, query)]
+        rules = (DEPLOY / "prometheus/alerts.yaml").read_text()
+        names = set(re.findall(r"(?<!:)quorate_\w+", rules))
+        expect(self.ctl("put a 1").wait(30), 0)
+        for query in queries + sorted(names):
+            self.wait_for(query)
+        print(f"{len(queries)} queries of panels, {len(names)} metrics of alerts")
+
+    def restarts_start_an_alert_of_quorate(self):
+        member, alert = self.cluster.members[0], 'ALERTS{alertname="QuorateRestarting"}'
+        flags = [f"--{name}={value}"
+                 for name, value in (self.cluster.settings(member) | SETTINGS).items()]
+        syncs = f'etcd_disk_wal_fsync_duration_seconds_count{{instance=~".*:{member.client_port}"}}'
+        for restarts in range(1, 4):
+            expect(self.values(alert), [])
+            # A restart shows only if the counter is higher before it than after it.
+            for _ in range(30):
+                expect(self.ctl("put a 1").wait(30), 0)
+            self.wait_for(f"{syncs} >= 30")
+            member.kill()
+            self.cluster.launch(member, flags)
+            eventually(lambda: expect_in('"true"', self.cluster.http_get(member, "/health")))
+            self.wait_for(f"resets({syncs}[30m]) == {restarts}")
+        self.wait_for(alert)
 
     def open_watches_are_counted(self):
         query = next(query for query in self.panels if "etcdserverpb.Watch" in query)
@@ -129,8 +167,10 @@ class Monitoring:
 STEPS = [
     Monitoring.start,
     Monitoring.each_panel_has_a_value,
+    Monitoring.each_panel_and_alert_of_quorate_has_its_data,
     Monitoring.open_watches_are_counted,
     Monitoring.the_other_members_report_a_lost_member,
+    Monitoring.restarts_start_an_alert_of_quorate,
     Monitoring.a_lost_quorum_starts_an_alert_and_fails_proposals,
     Monitoring.each_metric_in_an_alert_exists,
 ]

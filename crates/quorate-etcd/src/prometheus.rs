@@ -1,4 +1,4 @@
-//! The page `/metrics`, with the names that the dashboards and alerts for etcd use.
+//! The page `/metrics`, with the metrics of the library, and those that etcd's dashboards use.
 //!
 //! `etcd_disk_backend_commit_duration_seconds` repeats the duration of the sync of the log, because
 //! a commit writes nothing else. The gRPC metrics also count the calls of the JSON gateway and the
@@ -10,8 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, anyhow};
 use metrics::{
-    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder, SharedString,
-    Unit, counter, gauge,
+    Counter, CounterFn, Gauge, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder,
+    SharedString, Unit, counter, gauge,
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use quorate::{Node, RaftRole, Revision, Status};
@@ -125,7 +125,7 @@ fn set_gauge(name: &'static str, value: u64) {
     gauge!(name).set(value as f64);
 }
 
-/// A recorder that gives the metrics in [`ETCD_NAMES`] the names and labels of etcd.
+/// A recorder that also records the metrics in [`ETCD_NAMES`] with the names and labels of etcd.
 struct WithEtcdNames(PrometheusRecorder);
 
 /// Returns the equivalents of the metric `key` in etcd.
@@ -155,7 +155,8 @@ impl Recorder for WithEtcdNames {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        self.0.register_counter(etcd_keys(key).next().as_ref().unwrap_or(key), metadata)
+        let register = |key: &Key| self.0.register_counter(key, metadata);
+        with_copies(key, register, |all| Counter::from_arc(Arc::new(all)))
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
@@ -163,18 +164,40 @@ impl Recorder for WithEtcdNames {
     }
 
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
-        let renamed: Vec<_> =
-            etcd_keys(key).map(|key| self.0.register_histogram(&key, metadata)).collect();
-        if renamed.is_empty() {
-            return self.0.register_histogram(key, metadata);
-        }
-        Histogram::from_arc(Arc::new(SeveralHistograms(renamed)))
+        let register = |key: &Key| self.0.register_histogram(key, metadata);
+        with_copies(key, register, |all| Histogram::from_arc(Arc::new(all)))
     }
 }
 
-struct SeveralHistograms(Vec<Histogram>);
+/// Registers a metric and its equivalents in etcd, and returns one handle for all of them.
+fn with_copies<T>(key: &Key, register: impl Fn(&Key) -> T, combine: fn(MetricCopies<T>) -> T) -> T {
+    let own = register(key);
+    let mut all = Vec::from_iter(etcd_keys(key).map(|key| register(&key)));
+    if all.is_empty() {
+        return own;
+    }
+    all.push(own);
+    combine(MetricCopies(all))
+}
 
-impl HistogramFn for SeveralHistograms {
+/// The handles of one metric under several names.
+struct MetricCopies<T>(Vec<T>);
+
+impl CounterFn for MetricCopies<Counter> {
+    fn increment(&self, value: u64) {
+        for counter in &self.0 {
+            counter.increment(value);
+        }
+    }
+
+    fn absolute(&self, value: u64) {
+        for counter in &self.0 {
+            counter.absolute(value);
+        }
+    }
+}
+
+impl HistogramFn for MetricCopies<Histogram> {
     fn record(&self, value: f64) {
         for histogram in &self.0 {
             histogram.record(value);

@@ -20,7 +20,7 @@ fn clusters_begin_change_and_report() {
         spawn(systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster),
         spawn(a_leader_hands_over_at_sigterm_and_comes_back_without_its_data),
         spawn(a_member_joins_over_tls_and_exits_with_0_when_it_is_removed),
-        spawn(the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_etcd),
+        spawn(the_metrics_of_the_disk_and_of_each_peer_have_the_names_of_etcd_and_their_own),
     ]);
 }
 
@@ -132,7 +132,7 @@ async fn wait_for_metric(member: &MemberAddresses, series: &str) {
     }
 }
 
-async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_etcd() {
+async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_of_etcd_and_their_own() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     let list = initial_cluster([&a, &b]);
@@ -148,7 +148,18 @@ async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_e
     for series in series {
         wait_for_metric(&a, series).await;
     }
-    assert!(!http_get(&a.client, "/metrics").contains("grpc_server_handling_seconds"));
+    let page = http_get(&a.client, "/metrics");
+    assert!(!page.contains("grpc_server_handling_seconds"));
+    // The alerts and the panels for the library select these series by their cluster and member.
+    for name in [
+        "quorate_log_sync_duration_seconds_count",
+        "quorate_tcp_sent_bytes_total",
+        "quorate_tcp_received_bytes_total",
+        "quorate_tcp_round_trip_seconds_count",
+    ] {
+        let line = page.lines().find(|line| line.starts_with(name) && !line.ends_with(" 0"));
+        assert_contains(line.expect(name), &["cluster=\"", "member=\"a\""]);
+    }
     drop(second);
     wait_for_metric(&a, r#"etcd_network_peer_sent_failures_total{To="b"}"#).await;
 }

@@ -55,8 +55,8 @@ impl BackupReader {
         Ok(Self { head, source: BackupSource::File(path) })
     }
 
-    pub(super) fn of_node(shared: Arc<NodeShared>) -> Result<Self> {
-        let snapshot = Box::new(shared.intact_snapshot()?);
+    pub(super) fn of_node(snapshot: StateSnapshot, shared: Arc<NodeShared>) -> Result<Self> {
+        let snapshot = Box::new(snapshot);
         Ok(Self { head: snapshot.backup_head()?, source: BackupSource::Node(shared, snapshot) })
     }
 

@@ -23,9 +23,10 @@ use crate::base::sync::atomic::Ordering;
 use crate::base::vfs::absolute;
 use crate::cluster::lifecycle::Core;
 use crate::config::Config;
-use crate::error::{Error, ErrorKind, Result};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
 use crate::requests::Backend;
-use crate::state_machine::StateSnapshot;
 use crate::transport::Transport;
 
 use super::backup::Backup;
@@ -402,6 +403,10 @@ impl Node {
     /// received them yet, so do not back up a member that is disconnected from the others. Writes
     /// continue meanwhile.
     ///
+    /// A member without a Raft leader cannot know which of its last entries were acknowledged. Its
+    /// backup therefore contains its whole log, even writes that were never committed. Such a call
+    /// needs the memory for a second index of the keys.
+    ///
     /// The calling thread writes and syncs a temporary file, and then renames it to `path`, where
     /// it replaces any existing file. The directory must exist. Only the owner of the file can read
     /// it. With [`Config::vfs`] the backup is written to that file system. An interrupted backup
@@ -495,7 +500,18 @@ impl Node {
     #[doc(hidden)]
     pub fn backup_reader(&self) -> BlockingCall<BackupReader> {
         let shared = Arc::clone(&self.shared);
-        BlockingCall::new(move || BackupReader::of_node(shared))
+        BlockingCall::new(move || BackupReader::of_node(shared.backup_state()?, shared))
+    }
+
+    /// Like [`backup_reader`](Self::backup_reader), but reads only what this member has applied.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`backup_reader`](Self::backup_reader).
+    #[doc(hidden)]
+    pub fn applied_reader(&self) -> BlockingCall<BackupReader> {
+        let shared = Arc::clone(&self.shared);
+        BlockingCall::new(move || BackupReader::of_node(shared.applied_state()?, shared))
     }
 
     /// Makes calls without their own timeout wait as long as possible, until the result is dropped.
@@ -723,28 +739,9 @@ impl NodeShared {
     /// Implements [`Node::backup`].
     fn backup(&self, path: &Path) -> Result<Backup> {
         let _backup_lock = self.backup_lock.lock();
-        let snapshot = self.intact_snapshot()?;
+        let snapshot = self.backup_state()?;
         let incarnation = self.with_core(|core| core.address().incarnation);
         let pace = SnapshotPace::for_backup(self);
         Backup::save(self.snapshots.vfs(), path, incarnation, &snapshot, || pace.pause())
-    }
-
-    /// Returns the current state for a backup, unless it is empty, diverged or inconsistent.
-    pub(super) fn intact_snapshot(&self) -> Result<StateSnapshot> {
-        let snapshot = self.with_core(|core| {
-            self.watch_hub.check_not_diverged()?;
-            let mut snapshot = StateSnapshot::for_backup(core.machine());
-            snapshot.is_repairable = core.machine().members().len() > 1;
-            Ok::<_, Error>(snapshot)
-        })?;
-        if snapshot.metadata().index.get() == 0 {
-            let text = "this node has no data yet: back up a member that is ready";
-            return Err(Error::new(ErrorKind::Unavailable, text));
-        }
-        // After a panic an entry may be partly applied, so the state must not be saved.
-        if self.halted.get().is_some_and(|cause| cause.kind() != ErrorKind::Io) {
-            return Err(self.shutdown_error());
-        }
-        Ok(snapshot)
     }
 }

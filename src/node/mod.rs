@@ -17,6 +17,7 @@ mod alarms;
 mod backend;
 mod backup;
 mod backup_reader;
+mod backup_state;
 mod blocking_call;
 pub(crate) mod closing;
 pub(crate) mod driver;

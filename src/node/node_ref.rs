@@ -77,14 +77,18 @@ impl NodeRef {
     }
 
     pub(crate) fn backup_to(&self, writer: impl Write) -> Result<Backup> {
-        let snapshot = self.0.intact_snapshot()?;
+        let snapshot = self.0.backup_state()?;
         let pace = SnapshotPace::for_backup(&self.0);
         Backup::stream(writer, &snapshot, || pace.pause())
     }
 
-    /// Returns the state that a backup would contain now.
+    /// Returns the state that a backup would contain now, or only the applied state if the later
+    /// entries need a value that is lost.
     pub(crate) fn intact_snapshot(&self) -> Result<StateSnapshot> {
-        self.0.intact_snapshot()
+        match self.0.backup_state() {
+            Err(error) if error.is_corrupt() => self.0.applied_state(),
+            result => result,
+        }
     }
 
     pub(crate) fn cluster_token(&self) -> &str {

@@ -62,7 +62,7 @@ impl StateMachine {
         self.keeps_values = true;
     }
 
-    /// Reads all values that the next entry needs, on this thread. Use it only during startup.
+    /// Reads all values that the next entry needs, on this thread. The event loop must not.
     pub fn read_values(&mut self, entry: &Entry) -> Result<()> {
         loop {
             let stubs = self.missing_values(entry);

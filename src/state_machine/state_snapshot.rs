@@ -51,6 +51,7 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
@@ -303,6 +304,17 @@ impl StateSnapshot {
     /// Returns what a backup contains besides the versions.
     pub fn backup_head(&self) -> Result<BackupHead> {
         decode_head(self.head()).map(SnapshotHead::into_backup_head)
+    }
+
+    /// Builds a second state machine with this state. It shares the records and the history files
+    /// with the first one, but needs its own index of the keys.
+    pub fn to_machine(&self) -> Result<StateMachine> {
+        let records = self.history.records().cloned().map(Ok);
+        let mut mvcc = Mvcc::restore(self.compacted(), self.revision(), records)?;
+        if let Some(files) = self.history.files() {
+            mvcc.set_files(Arc::clone(files));
+        }
+        decode_head(self.head())?.restore(mvcc)
     }
 
     /// Returns a checksum of the whole state, including its log position.

@@ -4,15 +4,17 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate::inspect::Inspector;
 use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
-use quorate::{Backup, Config, ErrorKind, Revision, Store};
+use quorate::{Backup, Compare, Config, ErrorKind, Op, Revision, Store};
 
 use super::cluster::{
-    ClusterChecks, assert_says, open, open_restored, open_with, prepare, start_all, value,
-    wait_for_bootstrap,
+    ClusterChecks, ELECTION_TIMEOUT, assert_says, open, open_restored, open_with, prepare,
+    start_all, value, wait_for_bootstrap,
 };
 use super::directories::assert_no_data;
+use super::values_on_disk::{evict, on_disk};
 
 /// Longer than any test takes.
 const TTL: Duration = Duration::from_secs(600);
@@ -352,6 +354,41 @@ fn a_member_without_a_quorum_can_be_backed_up() {
     let new = open_restored(1, &old.path("backup"));
     assert_eq!(value(&new.store_at(0), "a").unwrap(), b"1");
     new.store_at(0).put("a", "2").wait().unwrap();
+}
+
+/// SNP-1: another member can have acknowledged an entry that this member has not seen committed.
+#[test]
+fn the_backup_of_a_member_without_a_leader_has_its_whole_log() {
+    let old = open_with(3, |_, config| on_disk(config));
+    let [survivor, lost @ ..] = old.roles();
+    let large = vec![7; 4096];
+    old.store_at(survivor).put("large", large.clone()).wait().unwrap();
+    evict(&old, &[survivor]);
+
+    // The last entry needs a value from the disk, and never commits.
+    old.network().isolate(old.id(survivor));
+    let is_large = Compare::value("large").equals(large.clone());
+    let write = old.store_at(survivor).txn().when(is_large).then(Op::put("last", "1"));
+    write.timeout(ELECTION_TIMEOUT).wait().unwrap_err();
+    for member in lost {
+        old.crash(member).wait().unwrap();
+    }
+    old.wait_until("the loss of the leader", || old.at(survivor).status().raft.leader.is_none());
+    let revision = old.at(survivor).status().store.revision;
+    let running = old.at(survivor).backup_to(std::io::sink()).wait().unwrap();
+    assert!(running.revision > revision, "{running:?}");
+    assert_eq!(old.at(survivor).status().store.revision, revision);
+
+    old.stop(survivor).wait().unwrap();
+    let state = Inspector::open(old.dir(survivor)).unwrap().state().unwrap();
+    assert_eq!(running, state.write_backup(std::io::sink()).unwrap().backup);
+    drop(state);
+    old.start(survivor).wait().unwrap();
+    assert_eq!(old.at(survivor).backup(old.path("backup")).wait().unwrap(), running);
+
+    let new = open_restored(1, &old.path("backup"));
+    assert_eq!(value(&new.store_at(0), "large").unwrap(), large);
+    assert_eq!(value(&new.store_at(0), "last").unwrap(), b"1");
 }
 
 /// SNP-15

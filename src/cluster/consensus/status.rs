@@ -1,15 +1,16 @@
 //! Queries of the consensus state of a member.
 
-use raft::{ProgressState, StateRole};
+use raft::{GetEntriesContext, ProgressState, StateRole};
 
 use super::Consensus;
 #[cfg(any(test, feature = "internals"))]
 use super::log::EntryBlocks;
+use super::log::from_raft;
 #[cfg(any(test, feature = "internals"))]
 use super::ready::MAX_HELD_MESSAGES;
 #[cfg(any(test, feature = "internals"))]
 use crate::base::entry::LogPosition;
-use crate::base::entry::{ConfState, HardState};
+use crate::base::entry::{ConfState, Entry, HardState};
 use crate::base::ids::{Index, NodeId, Term};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::{BoundedSize, MAX_OVERLAPPING_READS};
@@ -80,6 +81,15 @@ impl Consensus {
             persisted: Index::new(log.persisted),
             peers: self.peers(),
         }
+    }
+
+    /// Returns the entries after `index`, committed or not.
+    ///
+    /// Returns none if the log begins later, because a snapshot is about to replace the state.
+    pub fn entries_after(&self, index: Index) -> Vec<Entry> {
+        let log = &self.raw_node.raft.raft_log;
+        let entries = log.entries(index.next().get(), None, GetEntriesContext::empty(false));
+        entries.into_iter().flatten().map(from_raft).collect()
     }
 
     /// Returns the configuration of the `raft` crate. The state machine can lag behind it.

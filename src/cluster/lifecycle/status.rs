@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Core;
 use super::obstacle::{obstacle, pending_step};
+use crate::base::entry::Entry;
 use crate::base::ids::Index;
 use crate::base::status::{
     CheckStatus, DiskStatus, RaftRole, RaftStatus, Status, StoreStatus, TrafficStatus,
@@ -82,6 +83,12 @@ impl Core {
             first_index: log.as_ref().map_or(applied.next(), |log| log.first_index),
             last_index: log.as_ref().map_or(applied, |log| log.last_index),
         }
+    }
+
+    /// Returns the entries of the log that this member has not applied, committed or not.
+    pub fn unapplied_entries(&self) -> Vec<Entry> {
+        let (applied, _) = self.serving.machine.applied();
+        self.stage.replica().map_or_default(|replica| replica.consensus.entries_after(applied))
     }
 
     fn store_status(&self) -> StoreStatus {

@@ -67,7 +67,7 @@ impl KeyHasher {
     ) -> Result<(KeyHash, Revision), EtcdError> {
         let running = Arc::clone(&self.running).lock_owned().await;
         let member = node.id();
-        let reader = node.backup_reader().await?;
+        let reader = node.applied_reader().await?;
         let current = reader.head().revision;
         let revision = resolve_revision(reader.head(), requested)?;
         let stored = reader.head().attributes.get(HASH_ATTRIBUTE.as_bytes());

@@ -41,22 +41,26 @@ pub async fn download(channel: Channel) -> Vec<u8> {
     file
 }
 
+/// SNP-1
 async fn a_member_that_restarts_without_a_quorum_saves_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = ["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
     let list = initial_cluster([&a, &b]);
     let lost = b.start(dir.path(), &list);
     let (survivor, channel) = a.start_ready(dir.path(), &list);
-    put(&channel, "a", 0).await;
-    drop((lost, channel));
-    survivor.stop_with(ProcessSignal::Terminate);
+    let written = Vec::from_iter((10..30).map(|number| number.to_string()));
+    for key in &written {
+        put(&channel, key, 0).await;
+    }
+    // After a kill, the disk does not show that the last put has committed.
+    drop((survivor, lost, channel));
 
     let mut survivor = a.start(dir.path(), &list);
     survivor.wait_for("listening for clients");
     fs::write(dir.path().join("snapshot"), download(connect(&a.client)).await).unwrap();
     start(dir.path(), &format!("restore snapshot {}", c.member_flags())).succeeds();
     let (_program, channel) = c.start_ready(dir.path(), "");
-    assert_eq!(keys(&channel).await, ["a"]);
+    assert_eq!(keys(&channel).await, written);
 }
 
 async fn a_snapshot_begins_a_cluster_of_several_members() {

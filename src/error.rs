@@ -57,8 +57,8 @@ pub enum ErrorKind {
     KeyNotFound,
     /// A transaction writes the same key twice.
     DuplicateKey,
-    /// Every attempt of a transaction conflicted with other writes, or the rights of the caller
-    /// changed before its write was applied.
+    /// Every attempt of a transaction conflicted with other writes, a record has changed before it
+    /// was written back, or the rights of the caller changed before its write was applied.
     Conflict,
     /// A lock, a leadership or a session has been lost. The call changed nothing.
     Lost,

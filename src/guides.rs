@@ -93,7 +93,7 @@ guides! {
     metrics "reference/" "metrics" "log-events" "serving-the-metrics";
     moving_from_etcd "guides/" "moving-from-etcd";
     operations "guides/" "operations" "change-the-timeouts";
-    records_and_controllers "guides/" "records-and-controllers";
+    records_and_controllers "guides/" "records-and-controllers" "change-a-record";
     recovery "guides/" "recovery" "corrupt-values" "full-disk" "lost-quorum" "two-histories";
     rollouts "guides/" "rollouts" "be-ready-only-when-you-serve" "roll-back";
     running_a_cluster "guides/" "running-a-cluster" "building" "one-replica" "sharing-a-runtime"

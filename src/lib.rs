@@ -644,6 +644,8 @@ pub mod txn {
 /// ```
 #[cfg(feature = "serde")]
 pub mod typed {
+    #[cfg(feature = "test-util")]
+    pub use crate::api::check_type_change;
     pub use crate::api::{
         CacheIndex, Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache,
         TypedEvent, TypedListing, TypedRangeResponse, TypedRead, TypedStore, TypedTransaction,

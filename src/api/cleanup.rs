@@ -90,15 +90,8 @@ pub(crate) struct ReleaseTxn {
 
 impl ReleaseTxn {
     /// `store` must have the fence of `key`. Fails if the transaction is invalid or not permitted.
-    pub(crate) async fn new(
-        store: &Store,
-        ops: Vec<Op>,
-        key: Bytes,
-        context: &CallContext,
-    ) -> Result<Self> {
-        let mut txn = store.txn().then(ops).then(Op::delete(key));
-        txn.call.set_timeout(context.request_timeout());
-        txn.call.merge_values().await?;
+    pub(crate) fn new(store: &Store, ops: Vec<Op>, key: Bytes) -> Result<Self> {
+        let txn = store.txn().then(ops).then(Op::delete(key));
         let command = txn.call.to_command()?;
         command.check(store.backend_limits().max_txn_ops, store.scope().prefix_len())?;
         let encoded = encode_command(store, &Command::Txn(command))?;

@@ -4,24 +4,22 @@ mod parts;
 #[cfg(test)]
 mod tests;
 
-use std::task::{Context, Poll, ready};
+use std::mem;
 use std::time::Duration;
-use std::{fmt, mem};
 
 use bytes::Bytes;
 
-use super::call::{Method, MethodCall, Steps, StepsLeft, SubmitContext, Submitted, impl_call};
+use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use super::fence::check_fence_count;
 use super::lease::effective_ttl;
 use super::response::{DeleteResponse, PutResponse};
-use super::txn::{Op, OpKind, PutOp};
-use super::write_back::{Merge, MergedValues, UnmergedPut, merge_values, wait_for_merge};
+use super::txn::{Op, OpKind, PutOp, mismatch_error, put_if_revision};
 use crate::api::Store;
-use crate::base::ids::LeaseId;
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 use crate::requests::Limits;
-use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
+use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, OpCommandResponse, PutCommand};
 use crate::state_machine::{Attempt, Command, CommandResponse, EncodedCommand, Restriction};
 
 /// The maximum size of the stamp that a client adds to each command.
@@ -69,89 +67,27 @@ const MAX_STAMP_BYTES: usize = 320;
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Put {
-    call: PutCall,
+    call: MethodCall<PutMethod>,
 }
 
 impl_call!(Put -> PutResponse);
-
-/// A put, and the read that precedes it if it keeps unknown fields.
-struct PutCall {
-    write: MethodCall<PutMethod>,
-    timeout: Option<Duration>,
-    merging: Option<Box<StepsLeft<MergedValues>>>,
-}
-
-impl PutCall {
-    fn method_mut(&mut self) -> &mut PutMethod {
-        self.write.method_mut()
-    }
-
-    fn set_timeout(&mut self, timeout: Duration) {
-        self.timeout = Some(timeout);
-        self.write.set_timeout(timeout);
-    }
-
-    fn wait(&mut self) -> Result<PutResponse> {
-        if self.write.method().merge.is_some() {
-            let store = self.write.store().clone();
-            wait_for_merge(&store, self.timeout, |context| self.poll_merge(context))?;
-        }
-        self.write.wait()
-    }
-
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<PutResponse>> {
-        ready!(self.poll_merge(context));
-        self.write.poll(context)
-    }
-
-    /// Replaces the value with the merged one. After an error, the write fails when it starts.
-    fn poll_merge(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let PutMethod { put, if_absent: false, merge: Some(merge), .. } = self.write.method()
-        else {
-            return Poll::Ready(());
-        };
-        let merging = self.merging.get_or_insert_with(|| {
-            let store = self.write.store().clone();
-            let key = put.key.clone();
-            let put = UnmergedPut { store, key, value: put.value.clone(), merge: *merge };
-            merge_values(vec![put], self.timeout)
-        });
-        let merged = ready!(merging.poll(context)).and_then(|mut values| values.remove(0));
-        self.merging = None;
-        let method = self.write.method_mut();
-        method.merge = None;
-        match merged {
-            Ok(value) => method.put.value = value,
-            Err(error) => method.encoding_error = Some(error),
-        }
-        Poll::Ready(())
-    }
-}
-
-impl fmt::Debug for PutCall {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.write.fmt(f)
-    }
-}
 
 #[derive(Debug)]
 struct PutMethod {
     put: PutCommand,
     ttl: Option<Duration>,
     if_absent: bool,
-    /// Set while the value must still be merged with the stored one.
-    merge: Option<Merge>,
-    /// Why the value could not be encoded or merged. The put then fails with this error.
-    encoding_error: Option<Error>,
+    /// The modification revision that the key must have.
+    if_revision: Option<Revision>,
+    /// Why a typed handle could not build the put. The put then fails with this error.
+    error: Option<Error>,
 }
 
 impl Put {
     pub(super) fn new(store: &Store, key: Bytes, value: Bytes) -> Self {
         let put = PutCommand::new(key, value);
-        let method =
-            PutMethod { put, ttl: None, if_absent: false, merge: None, encoding_error: None };
-        let write = MethodCall::new(store, method);
-        Self { call: PutCall { write, timeout: None, merging: None } }
+        let method = PutMethod { put, ttl: None, if_absent: false, if_revision: None, error: None };
+        Self { call: MethodCall::new(store, method) }
     }
 
     /// Returns the previous value of the key.
@@ -238,15 +174,17 @@ impl Put {
     }
 
     #[cfg(feature = "serde")]
-    pub(super) fn with_encoding_error(mut self, error: Error) -> Self {
-        self.call.method_mut().encoding_error = Some(error);
+    pub(super) fn failing_with(mut self, error: Error) -> Self {
+        self.call.method_mut().error = Some(error);
         self
     }
 
+    /// Fails with [`Conflict`](ErrorKind::Conflict) unless the key was last written at `revision`.
+    ///
+    /// The put must keep the lease, which rules out `ttl` and `if_absent`.
     #[cfg(feature = "serde")]
-    pub(super) fn with_merge(mut self, merge: Option<Merge>) -> Self {
-        let method = self.call.method_mut();
-        method.merge = merge.filter(|_| method.encoding_error.is_none());
+    pub(super) fn if_revision(mut self, revision: Revision) -> Self {
+        self.call.method_mut().if_revision = Some(revision);
         self
     }
 }
@@ -261,11 +199,14 @@ impl Method for PutMethod {
         let mut put = mem::replace(&mut self.put, PutCommand::new(Bytes::new(), Bytes::new()));
         put.key = context.store.scope().full_key(put.key)?;
         put.check()?;
-        if let Some(error) = &self.encoding_error {
+        if let Some(error) = &self.error {
             return Err(error.clone());
         }
         if self.ttl.is_none() && !self.if_absent {
-            return context.write(&Command::Put(put));
+            let Some(revision) = self.if_revision else { return context.write(&Command::Put(put)) };
+            // The error of a conflict names the key.
+            self.put.key = context.store.scope().strip_key(&put.key);
+            return context.write(&Command::Txn(put_if_revision(put, revision)));
         }
 
         let ttl = match self.ttl {
@@ -284,6 +225,17 @@ impl Method for PutMethod {
             CommandResponse::ExtendedPut { revision, prev, written, granted } => {
                 PutResponse { written, lease: granted, ..PutResponse::new(store, revision, prev) }
             }
+            CommandResponse::Txn(mut txn) => match txn.responses.pop() {
+                Some(OpCommandResponse::Put { revision, prev }) => {
+                    PutResponse::new(store, revision, prev)
+                }
+                _ if txn.succeeded => return Err(mismatch_error()),
+                _ => {
+                    let key = self.put.key.escape_ascii();
+                    let text = format!("\"{key}\" has changed since it was read: read it again");
+                    return Err(Error::new(ErrorKind::Conflict, text));
+                }
+            },
             other => return Err(write_error("put", other)),
         }))
     }
@@ -291,12 +243,12 @@ impl Method for PutMethod {
 
 impl From<Put> for Op {
     fn from(put: Put) -> Self {
-        Self::of_request(&put.call.write, |method| match &method.encoding_error {
+        Self::of_request(&put.call, |method| match &method.error {
             Some(error) => Err(error.clone()),
             None => Ok(OpKind::Put(PutOp {
                 put: method.put.clone(),
                 if_absent: method.if_absent,
-                merge: method.merge,
+                if_revision: method.if_revision,
             })),
         })
     }
@@ -330,7 +282,7 @@ impl From<Put> for Op {
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct ExpiringPut {
-    call: PutCall,
+    call: MethodCall<PutMethod>,
 }
 
 impl_call!(ExpiringPut -> PutResponse);

@@ -64,7 +64,6 @@ pub(crate) mod txn;
 pub(crate) mod typed;
 mod versions;
 pub(crate) mod watch;
-mod write_back;
 
 pub(crate) use self::members::changed_member;
 pub use access::Access;
@@ -122,6 +121,8 @@ pub(crate) use turns::{
 pub use txn::LockRead;
 pub use txn::{Compare, IntoOperand, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 pub(crate) use txn::{GrantReads, TakeResponse};
+#[cfg(all(feature = "serde", feature = "test-util"))]
+pub use typed::check_type_change;
 #[cfg(feature = "serde")]
 pub use typed::{
     CacheIndex, Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent,

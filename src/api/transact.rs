@@ -238,12 +238,7 @@ where
         let mut tx = Transaction::new(store, timeout)?;
         tx.skips_reserved = skips_reserved;
         let attempt = body.clone();
-        let mut result = attempt(&mut tx).await;
-        if result.is_ok()
-            && let Err(error) = tx.merge_values().await
-        {
-            result = Err(error.into());
-        }
+        let result = attempt(&mut tx).await;
         if result.is_err() {
             tx.rollback();
         }

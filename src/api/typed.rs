@@ -3,24 +3,22 @@
 //! A typed put is an untyped put of the encoded value. A typed read decodes the response to an
 //! untyped read. Typed requests have the options of the untyped ones.
 //!
-//! A read notices JSON fields that its type does not know (`skips.rs`), and marks the key in its
-//! backend. Only a put of a marked key costs more: it reads the key again (`api/write_back.rs`),
-//! and adds those fields to its value (`merge/`). A copy of the fields in memory would save that
-//! read, but it could be evicted or outdated when the put needs it.
+//! A put stores exactly its value. A change of a record edits the stored JSON instead (`edit/`), so
+//! the fields that the type does not know survive. Each change has read the bytes that it edits,
+//! and its commit checks that they are still stored.
 
 mod cache;
+mod edit;
 mod finite;
 mod index;
-mod merge;
 mod read;
 mod redact;
-mod skips;
 #[cfg(test)]
 mod tests;
 mod transaction;
 mod watch;
 
-use std::borrow::Borrow;
+use std::borrow::{Borrow, Cow};
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -30,6 +28,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::cache::TypedCache;
+#[cfg(feature = "test-util")]
+pub use self::edit::check_type_change;
 pub use self::index::CacheIndex;
 pub use self::read::TypedRead;
 pub use self::transaction::TypedTransaction;
@@ -37,12 +37,11 @@ pub use self::watch::{TypedBatch, TypedEvent, TypedListing, TypedWatch, TypedWat
 use super::kv::{Delete, Put};
 use super::read::{Get, RangeRead};
 use super::response::{GetResponse, Header, RangeResponse};
-use super::write_back::Merge;
 use super::{CacheBuilder, ChunkedRead, Cursor, RangeChunks};
 use crate::api::Store;
+use crate::base::escaped::Escaped;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue};
-use crate::requests::partial_reads::PartialReads;
 
 /// The error type of a [`Codec`].
 pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
@@ -92,39 +91,19 @@ pub trait Codec<T>: Send + Sync + 'static {
     /// only [`codec_error`](crate::Error::codec_error) returns it.
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
 
-    /// Decodes the value of a key, and tells whether the bytes contain more than the result.
+    /// Returns the function through which an edit probes the type, if the bytes are JSON.
     #[doc(hidden)]
-    fn decode_stored(&self, bytes: &[u8]) -> Result<Decoded<T>, CodecError> {
-        Ok(Decoded { value: self.decode(bytes)?, is_partial: false })
-    }
-
-    /// Returns whether two results of [`encode`](Self::encode) are the same value.
-    #[doc(hidden)]
-    fn is_same_value(&self, old: &[u8], new: &[u8]) -> bool {
-        old == new
-    }
-
-    /// Returns the function that keeps what a partial read has left out.
-    #[doc(hidden)]
-    fn merge(&self) -> Option<Merge> {
+    fn json_recode(&self) -> Option<edit::Recode> {
         None
     }
-}
-
-/// The result of [`Codec::decode_stored`]. Other crates cannot name it.
-#[derive(Debug)]
-#[doc(hidden)]
-pub struct Decoded<T> {
-    value: T,
-    is_partial: bool,
 }
 
 /// The codec for JSON, which people and other programs can read.
 ///
 /// A number comes back with the same bits. The codec refuses a value that contains a NaN or an
 /// infinity, and any value that it could not decode again. JSON has only one `null`, so
-/// `Some(None)` and `Some(())` come back as `None`. A value that is read and written back keeps its
-/// [unknown fields](TypedStore#unknown-fields).
+/// `Some(None)` and `Some(())` come back as `None`. A change of a record is an
+/// [edit](TypedStore#edits), which keeps the fields that the type does not know.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Json;
 
@@ -133,47 +112,24 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
         finite::check_finite(value)?;
         let bytes = serde_json::to_vec(value)?;
         // The parser has limits that the writer lacks, such as a depth of 128.
-        skips::parse::<T>(&bytes).map_err(|error| {
+        serde_json::from_slice::<T>(&bytes).map_err(|error| {
             <serde_json::Error as serde::ser::Error>::custom(redact::describe_json(&error))
         })?;
         Ok(bytes)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
-        Ok(skips::parse(bytes)?.value)
+        Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn decode_stored(&self, bytes: &[u8]) -> Result<Decoded<T>, CodecError> {
-        let skips::Parsed { value, may_have_skipped } = skips::parse(bytes)?;
-        let is_partial = may_have_skipped
-            && serde_json::to_string(&value)
-                .map_or(true, |read| merge::has_other_fields(bytes, &read));
-        Ok(Decoded { value, is_partial })
-    }
-
-    fn is_same_value(&self, old: &[u8], new: &[u8]) -> bool {
-        merge::is_same_value(recode::<T>, old, new)
-    }
-
-    fn merge(&self) -> Option<Merge> {
-        Some(|key, stored, new| merge_json(recode::<T>, key, stored, new))
+    fn json_recode(&self) -> Option<edit::Recode> {
+        Some(recode::<T>)
     }
 }
 
 /// Decodes a text with the type, and encodes the result.
 fn recode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<String> {
-    serde_json::to_string(&skips::parse::<T>(bytes)?.value)
-}
-
-fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> Result<Bytes> {
-    match merge::merge(recode, stored, &new) {
-        Ok(merged) => Ok(merged.map_or(new, Bytes::from)),
-        Err(refusal) => Err(Error::invalid(format!(
-            "cannot write \"{}\": {refusal}: write it with a newer type, or call replace to drop \
-             the unknown fields",
-            key.escape_ascii()
-        ))),
-    }
+    serde_json::to_string(&serde_json::from_slice::<T>(bytes)?)
 }
 
 /// A handle to a store whose values have the type `T`.
@@ -215,12 +171,16 @@ fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> R
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
-/// # Unknown fields
+/// # Edits
 ///
-/// While two versions of a program run, the older one reads values with fields that its type does
-/// not know. With [`Json`], once a typed read has found such fields in a key, a put of that key
-/// keeps them, also nested ones. Any other put replaces the whole value, and so does
-/// [`replace`](Self::replace).
+/// While two versions of a program run, the older one reads records with fields that its type does
+/// not know. A [`put`](Self::put) stores exactly its value, and so drops them. With [`Json`], these
+/// calls *edit* the stored record instead, and keep them:
+///
+/// - [`update`](Self::update)
+/// - [`write_back`](Self::write_back)
+/// - in a transaction, a [put](TypedTransaction::put) of a key that the same attempt has read with
+///   the same type
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -233,45 +193,32 @@ fn merge_json(recode: merge::Recode, key: &[u8], stored: &[u8], new: Bytes) -> R
 /// store.put("ada", r#"{"balance":10,"frozen":true}"#).await?;
 ///
 /// let accounts = store.typed::<Account>();
-/// let balance = accounts.get("ada").await?.unwrap().value.balance + 1;
-/// accounts.put("ada", Account { balance }).await?;
+/// accounts.update("ada", |account| account.balance += 1).await?;
 /// assert_eq!(store.get("ada").await?.kv.unwrap().value(), br#"{"balance":11,"frozen":true}"#);
 ///
-/// accounts.replace("ada", Account { balance }).await?;
+/// accounts.put("ada", Account { balance: 11 }).await?;
 /// assert_eq!(store.get("ada").await?.kv.unwrap().value(), br#"{"balance":11}"#);
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
-/// - Every typed read counts, through any handle of the same node or client: a get, a range, a
-///   cache, an event, a read in a transaction, and [`decode`](Self::decode).
-/// - If the read has found nothing unknown, the put overwrites a field that another writer has
-///   added since, like any other change. A [transaction](crate::Store::transact), a lock or a
-///   condition on the revision prevents that.
-/// - A variant that `#[serde(other)]` has caught counts as an unknown field. It stays until the
-///   caller sets another variant or the type omits its field. If it is a key of a map, that map
-///   counts as an array. If the enum has `tag` and `content`, a content that is `null` is dropped.
-/// - A field that the type knows and removes stays removed with all its contents, such as a cleared
-///   `Option` or an entry of a map. A field with an `alias` is written under its new name only.
-/// - The put fails with [`is_invalid`](Error::is_invalid) if an unknown field is inside an array
-///   that has changed, or inside an enum whose variant has changed. The error names the field. An
-///   array that has become empty counts as removed.
-/// - To drop one field at each write, declare it with `#[serde(default, skip_serializing)]` and the
-///   type [`IgnoredAny`](serde::de::IgnoredAny).
+/// An edit compares the type's encodings of the value before and after the change:
 ///
-/// Once a read has found unknown fields in a key, each put of that key first reads it again,
-/// linearizably. The timeout applies to that read and to the write separately. The node or client
-/// marks these keys in a filter of 4 MiB, which never forgets one. After millions of such keys, it
-/// also marks others, whose puts then keep unknown fields without a read.
+/// - It writes what has changed, and removes what the type no longer writes, with all its contents.
+/// - It writes a known field that the record lacks, unless the field is `null`.
+/// - Everything else stays as it is stored: unknown fields, also nested ones, variants that
+///   `#[serde(other)]` has caught, and fields that the type never writes. The unknown fields beside
+///   the `tag` of an enum stay when its variant changes.
+/// - In an array, an unchanged element keeps its unknown fields wherever it moves, and so does an
+///   element that is changed in place. A new element in the place of an old one counts as a change.
+/// - The result decodes to the new value. So the old name of a field with an `alias` goes.
+///
+/// An edit never fails because of an unknown part. It drops the part and logs a warning if the
+/// result would not decode to the new value, or if it cannot identify the part's element. That can
+/// happen if one edit both changes and moves elements. A map with ids as keys avoids it.
 pub struct TypedStore<T, C = Json> {
     store: Store,
-    codec: Arc<StoreCodec<C>>,
+    codec: Arc<C>,
     values: PhantomData<fn() -> T>,
-}
-
-/// The codec of a handle, and the set in which its reads mark the keys with unknown fields.
-pub(crate) struct StoreCodec<C> {
-    codec: C,
-    partial_reads: Arc<PartialReads>,
 }
 
 /// A key with its decoded value.
@@ -361,8 +308,7 @@ impl<T> IntoIterator for TypedRangeResponse<T> {
 
 impl<T, C: Codec<T>> TypedStore<T, C> {
     pub(crate) fn new(store: Store, codec: C) -> Self {
-        let partial_reads = Arc::clone(&store.backend().caller_state().partial_reads);
-        Self { store, codec: Arc::new(StoreCodec { codec, partial_reads }), values: PhantomData }
+        Self { store, codec: Arc::new(codec), values: PhantomData }
     }
 
     /// Returns a handle to the keys that start with `prefix`, like [`Store::scoped`].
@@ -384,21 +330,54 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     ///
     /// If `value` is an `Arc<T>`, borrow it as `&*value`, because `&value` does not compile.
     ///
-    /// Once a typed read has found [unknown fields](Self#unknown-fields) in the key, the put keeps
-    /// them. If that is ambiguous, or if the value cannot be encoded, the put fails with
-    /// [`is_invalid`](crate::Error::is_invalid), and nothing is written.
+    /// The put stores exactly this value. To keep the stored fields that `T` does not know, make an
+    /// [edit](Self#edits). If the value cannot be encoded, the put fails with
+    /// [`is_invalid`](crate::Error::is_invalid).
     pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Put {
-        let key = key.into_bytes();
-        let merge = merge_for(self.codec(), &self.store, &key);
-        self.replace(key, value).with_merge(merge)
-    }
-
-    /// Like [`put`](Self::put), but drops the stored fields that `T` does not know.
-    pub fn replace(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Put {
         match self.encode(value.borrow()) {
             Ok(encoded) => self.store.put(key, encoded),
-            Err(error) => self.store.put(key, "").with_encoding_error(error),
+            Err(error) => self.store.put(key, "").failing_with(error),
         }
+    }
+
+    /// Does the same as [`put`](Self::put). The two differ only [in a transaction](Self::within).
+    pub fn replace(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Put {
+        self.put(key, value)
+    }
+
+    /// Writes the changed `value` of a record that a read has returned, as an [edit](Self#edits).
+    ///
+    /// The put takes one write, and the key keeps its lease. The put can be an operation of a
+    /// [transaction](Store::txn), a [release](crate::lock::Release::then) or an
+    /// [ack](crate::queue::Ack::then), where it counts as a nested transaction towards the limits.
+    /// It always creates a revision, so read the record again before its next change.
+    ///
+    /// # Errors
+    ///
+    /// - [`Conflict`](ErrorKind::Conflict) if the key was written or deleted after the read. The
+    ///   whole request around the put then fails, and changes nothing.
+    /// - [`is_invalid`](crate::Error::is_invalid) if the key is outside the scope of this handle,
+    ///   if the value cannot be encoded, or with any option of [`Put`] that concerns the lease, the
+    ///   value or the absence of the key.
+    /// - The errors of [`Put`]. The handle needs the access to read the key too.
+    ///
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let stock = store.typed::<u32>();
+    /// stock.put("shoes", 3).await?;
+    ///
+    /// let mut shoes = stock.get("shoes").await?.unwrap();
+    /// shoes.value -= 1;
+    /// store.txn().then((stock.write_back(&shoes), store.put("orders/7", "shoes"))).await?;
+    ///
+    /// let error = stock.write_back(&shoes).await.unwrap_err();
+    /// assert_eq!(error.kind(), quorate::ErrorKind::Conflict);
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
+    /// ```
+    #[doc(alias("save", "compare_and_set"))]
+    pub fn write_back(&self, record: &Typed<T>) -> Put {
+        write_back(&self.store, self.codec().json_recode(), &record.kv, self.encode(&record.value))
     }
 
     /// Reads `key` and decodes its value. Returns `None` if the key does not exist.
@@ -424,7 +403,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     ) -> TypedRead<ChunkedRead, RangeChunks<Result<Typed<T>, DecodeError>>> {
         TypedRead::new(self.store.chunks(range), &self.codec, |codec, chunks| {
             let codec = Arc::clone(codec);
-            Ok(chunks?.convert(move |kvs| decode_items(&codec, kvs)))
+            Ok(chunks?.convert(move |kvs| decode_items(&*codec, kvs)))
         })
     }
 
@@ -491,7 +470,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn decode(&self, kv: KeyValue) -> Result<Typed<T>> {
-        decode(&self.codec, kv)
+        decode(self.codec(), kv)
     }
 
     /// Returns the untyped handle.
@@ -501,10 +480,10 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Returns the codec, for example for a [transaction](crate::txn::Transaction::typed_with).
     pub fn codec(&self) -> &C {
-        &self.codec.codec
+        &self.codec
     }
 
-    pub(crate) fn shared_codec(&self) -> Arc<StoreCodec<C>> {
+    pub(crate) fn shared_codec(&self) -> Arc<C> {
         Arc::clone(&self.codec)
     }
 }
@@ -513,16 +492,6 @@ impl<T, C> TypedStore<T, C> {
     /// Returns a handle with the same codec. `store` must have the same backend.
     pub(crate) fn with_store(&self, store: Store) -> Self {
         Self { store, codec: Arc::clone(&self.codec), values: PhantomData }
-    }
-}
-
-impl<T, C: Codec<T>> Codec<T> for StoreCodec<C> {
-    fn encode(&self, value: &T) -> Result<Vec<u8>, CodecError> {
-        self.codec.encode(value)
-    }
-
-    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
-        self.codec.decode(bytes)
     }
 }
 
@@ -545,47 +514,86 @@ fn undecodable(what: fmt::Arguments<'_>, cause: CodecError) -> Error {
     Error::new(ErrorKind::Undecodable, text).with_hidden_cause(cause)
 }
 
-/// Returns the merge for a put of `key`, if a typed read has found unknown fields in that key.
-fn merge_for<T>(codec: &impl Codec<T>, store: &Store, key: &[u8]) -> Option<Merge> {
-    let partial_reads = &store.backend().caller_state().partial_reads;
-    codec.merge().filter(|_| partial_reads.may_contain(store.scope().prefix(), key))
+fn write_back(
+    store: &Store,
+    recode: Option<edit::Recode>,
+    kv: &KeyValue,
+    new: Result<Bytes>,
+) -> Put {
+    // The read may have used another scope.
+    let full_key = kv.record().key();
+    let Some(key) = full_key.strip_prefix(store.scope().prefix()) else {
+        let text = format!(
+            "cannot write back \"{}\": the key is outside the scope {:?} of the handle",
+            full_key.escape_ascii(),
+            store.scope()
+        );
+        return store.put(full_key, "").failing_with(Error::invalid(text));
+    };
+    match new {
+        Ok(new) => {
+            let value = edited(recode, store, key, &kv.value_bytes(), None, new);
+            store.put(key, value).ignore_lease().if_revision(kv.mod_revision())
+        }
+        Err(error) => store.put(key, "").failing_with(error),
+    }
 }
 
-fn decode<T>(codec: &StoreCodec<impl Codec<T>>, kv: KeyValue) -> Result<Typed<T>> {
+/// Returns what the change of `key` to `new` stores. Only JSON can be edited.
+///
+/// `read` is the encoding of the value before the change, if the caller has it.
+fn edited(
+    recode: Option<edit::Recode>,
+    store: &Store,
+    key: &[u8],
+    stored: &Bytes,
+    read: Option<&[u8]>,
+    new: Bytes,
+) -> Bytes {
+    let Some(recode) = recode else { return if read == Some(&new) { stored.clone() } else { new } };
+    let read = match read
+        .map_or_else(|| recode(stored).map(Cow::Owned), |read| Ok(String::from_utf8_lossy(read)))
+    {
+        Ok(read) => read,
+        // The transaction has replaced the value that it has read by a value of another type.
+        Err(_) => return new,
+    };
+    // `serde_json` does not check the UTF-8 of the strings that it skips.
+    let result =
+        edit::edit(recode, &String::from_utf8_lossy(stored), &read, &String::from_utf8_lossy(&new));
+    if result.has_dropped {
+        let key = store.scope().add_prefix(Bytes::copy_from_slice(key));
+        let key = key.escape_ascii();
+        tracing::warn!(key = %Escaped(&key), "an edit drops unknown parts of a record");
+    }
+    result.text.map_or_else(|| stored.clone(), Bytes::from)
+}
+
+fn decode<T>(codec: &impl Codec<T>, kv: KeyValue) -> Result<Typed<T>> {
     Ok(decode_item(codec, kv)?)
 }
 
-fn decode_item<T>(
-    codec: &StoreCodec<impl Codec<T>>,
-    kv: KeyValue,
-) -> Result<Typed<T>, DecodeError> {
+fn decode_item<T>(codec: &impl Codec<T>, kv: KeyValue) -> Result<Typed<T>, DecodeError> {
     match decode_kv(codec, &kv) {
         Ok(value) => Ok(Typed { value, kv }),
         Err(error) => Err(DecodeError { kv, error }),
     }
 }
 
-fn decode_kv<T>(codec: &StoreCodec<impl Codec<T>>, kv: &KeyValue) -> Result<T> {
-    let decoded = codec.codec.decode_stored(kv.value()).map_err(|cause| {
+fn decode_kv<T>(codec: &impl Codec<T>, kv: &KeyValue) -> Result<T> {
+    codec.decode(kv.value()).map_err(|cause| {
         let key = kv.key().escape_ascii();
         let revision = kv.mod_revision();
         undecodable(format_args!("the value of \"{key}\" at revision {revision}"), cause)
-    })?;
-    if decoded.is_partial {
-        codec.partial_reads.insert(kv.record().key());
-    }
-    Ok(decoded.value)
+    })
 }
 
-fn decode_get<T>(
-    codec: &StoreCodec<impl Codec<T>>,
-    response: Result<GetResponse>,
-) -> Result<Option<Typed<T>>> {
+fn decode_get<T>(codec: &impl Codec<T>, response: Result<GetResponse>) -> Result<Option<Typed<T>>> {
     response?.kv.map(|kv| decode(codec, kv)).transpose()
 }
 
 fn decode_range<T>(
-    codec: &StoreCodec<impl Codec<T>>,
+    codec: &impl Codec<T>,
     response: Result<RangeResponse>,
 ) -> Result<TypedRangeResponse<T>> {
     let RangeResponse { header, kvs, more, count, next, .. } = response?;
@@ -593,7 +601,7 @@ fn decode_range<T>(
 }
 
 fn decode_items<T>(
-    codec: &StoreCodec<impl Codec<T>>,
+    codec: &impl Codec<T>,
     kvs: Vec<KeyValue>,
 ) -> Vec<Result<Typed<T>, DecodeError>> {
     kvs.into_iter().map(|kv| decode_item(codec, kv)).collect()

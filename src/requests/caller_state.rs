@@ -22,8 +22,6 @@ pub struct CallerState {
     /// How long the latest commit of a call of `transact` has taken.
     pub commit_time: Mutex<Duration>,
     pub lag: Mutex<LagState>,
-    #[cfg(feature = "serde")]
-    pub partial_reads: Arc<super::partial_reads::PartialReads>,
     /// The last result of [`unique_number`](Self::unique_number).
     last_number: AtomicU64,
 }

@@ -16,7 +16,6 @@
 //! | `backend.rs` | the traits through which a handle submits a request |
 //! | `caller_state.rs` | what all handles of a backend share |
 //! | `leaderships.rs` | the elections that a backend leads |
-//! | `partial_reads.rs` | the keys in which a typed read has found unknown fields |
 //! | `holder_reserve.rs` | the room for the requests of guards while a backend is overloaded |
 //! | `quota.rs` | the check that rejects a write if the store is full |
 //! | `writes.rs` | the writes whose outcome is not known yet |
@@ -41,8 +40,6 @@ mod key_queues;
 mod lag;
 mod leaderships;
 pub mod leases;
-#[cfg(feature = "serde")]
-pub mod partial_reads;
 pub mod quota;
 mod request;
 mod slow_calls;

@@ -172,7 +172,18 @@ impl_encode!(enum Rejection {
     21: ClaimSpent,
 });
 
+/// The highest byte of a [`Rejection::conflict_marker`]. Real revisions are below 2^63.
+const CONFLICT_TAG: u64 = 0xc0;
+
 impl Rejection {
+    /// Returns a revision whose read rejects a transaction as a conflict with `expected`.
+    ///
+    /// No operation exists only to reject a transaction, but a read of the future does so in every
+    /// format.
+    pub fn conflict_marker(expected: Revision) -> Revision {
+        Revision::new((CONFLICT_TAG << 56) | expected.get())
+    }
+
     /// Returns whether it is certain that no other copy of the proposal succeeds.
     ///
     /// After `NotMember`, `WindowFull` or `ClientWindowFull`, a later copy can succeed, because the
@@ -211,6 +222,15 @@ impl From<Rejection> for Error {
                 "cannot keep the value or lease of a key that does not exist",
             ),
             Rejection::Compacted { requested, compacted } => Self::compacted(requested, compacted),
+            Rejection::FutureRevision { requested, .. }
+                if requested.get() >> 56 == CONFLICT_TAG =>
+            {
+                let revision = requested.get() ^ (CONFLICT_TAG << 56);
+                let text = format!(
+                    "the record of revision {revision} has changed since it was read: read it again"
+                );
+                Self::new(ErrorKind::Conflict, text)
+            }
             Rejection::FutureRevision { requested, current } => {
                 Self::future_revision(requested, current)
             }

@@ -6,11 +6,8 @@ use std::future::poll_fn;
 use bytes::Bytes;
 
 use super::read_set::ReadSet;
-use super::view::TransactionView;
 use super::{Isolation, Transaction};
-use crate::api::Store;
 use crate::api::txn::{TxnRequest, mismatch_error};
-use crate::api::write_back::{Merge, UnmergedPut, merge_values};
 use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
@@ -32,12 +29,10 @@ pub(super) struct AttemptState {
     pub(super) fetched: FetchedKeys,
     pub(super) reads: ReadSet,
     pub(super) writes: BTreeMap<Bytes, BufferedWrite>,
-    /// The puts of `writes` that must still be merged with the stored value, because the typed read
-    /// of their key was outside of this attempt. Each has the handle that has made it.
-    pub(super) unmerged: BTreeMap<Bytes, (Store, Merge)>,
-    /// The stored values in which a typed read of this attempt has found unknown fields.
+    /// The keys that were read with a type, and their stored values. A value is `None` if the reads
+    /// have only seen buffered writes.
     #[cfg(feature = "serde")]
-    pub(super) partly_read: BTreeMap<Bytes, Bytes>,
+    pub(super) typed_reads: BTreeMap<(Bytes, std::any::TypeId), Option<Bytes>>,
     /// The jobs to enqueue, in order.
     pub(super) enqueues: Vec<OpCommand>,
     /// The first read error. It is kept here because the caller's closure may have ignored it.
@@ -50,9 +45,8 @@ impl AttemptState {
             fetched: FetchedKeys::default(),
             reads: ReadSet::new(format),
             writes: BTreeMap::new(),
-            unmerged: BTreeMap::new(),
             #[cfg(feature = "serde")]
-            partly_read: BTreeMap::new(),
+            typed_reads: BTreeMap::new(),
             enqueues: Vec::new(),
             failed_read: None,
         }
@@ -60,15 +54,7 @@ impl AttemptState {
 
     pub(super) fn discard_writes(&mut self) {
         self.writes.clear();
-        self.unmerged.clear();
         self.enqueues.clear();
-    }
-
-    pub(super) fn unmerged_value(&mut self, key: &Bytes) -> &mut Bytes {
-        match self.writes.get_mut(key) {
-            Some(BufferedWrite::Put(value, _)) => value,
-            _ => unreachable!("each later write removes the key from `unmerged`"),
-        }
     }
 
     fn into_command(
@@ -215,36 +201,6 @@ impl Transaction {
             _ => Err(mismatch_error()),
         });
         kvs.collect()
-    }
-
-    /// Merges all `unmerged` puts before the commit.
-    ///
-    /// A key that the closure has only written must not count as read, because that could cause a
-    /// conflict, and the handle may lack the access. So it is merged like a plain put.
-    pub(super) async fn merge_values(&mut self) -> Result<()> {
-        let mut keys = Vec::new();
-        let mut puts = Vec::new();
-        for (key, (store, merge)) in self.state.get_mut().unmerged.clone() {
-            if self.state.get_mut().reads.mod_revision(&key).is_some() {
-                TransactionView::new(self, &store).merge_at_revision(&key).await?;
-                continue;
-            }
-            let value = self.state.get_mut().unmerged_value(&key).clone();
-            let short_key = store.scope().strip_key(&key);
-            puts.push(UnmergedPut { store, key: short_key, value, merge });
-            keys.push(key);
-        }
-        if puts.is_empty() {
-            return Ok(());
-        }
-        let mut merging = merge_values(puts, self.timeout);
-        let values = poll_fn(|context| merging.poll(context)).await?;
-        let state = self.state.get_mut();
-        for (key, value) in keys.iter().zip(values) {
-            *state.unmerged_value(key) = value?;
-            state.unmerged.remove(key);
-        }
-        Ok(())
     }
 
     /// Returns the revision of the reads and the transaction to commit, or `None` if that revision

@@ -1,5 +1,7 @@
 //! Reads and writes in an attempt, with the scope and the access of one handle.
 
+#[cfg(feature = "serde")]
+use std::any::TypeId;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -9,8 +11,6 @@ use super::attempt::BufferedWrite;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
 use crate::api::txn::check_handle;
-#[cfg(feature = "serde")]
-use crate::api::write_back::Merge;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, KeyValue, Query, ReservedKeys, key_after};
@@ -32,7 +32,6 @@ impl<'t> TransactionView<'t> {
 
     pub(in crate::api) async fn get(self, key: Bytes) -> Result<Option<Bytes>> {
         let full_key = self.readable_key(key)?;
-        self.merge_at_revision(&full_key).await?;
         match self.buffered(&full_key) {
             Some(write) => Ok(write.value().cloned()),
             None => Ok(self.read_key(full_key).await?.map(|kv| kv.value_bytes())),
@@ -66,7 +65,7 @@ impl<'t> TransactionView<'t> {
         self.check_read(&full_range)?;
         let reserved = ReservedKeys::of_request(&full_range, self.tx.skips_reserved);
         let is_selected = |key: &[u8]| full_range.contains(key) && !reserved.skips(key);
-        let writes = self.merged_writes(is_selected).await?;
+        let writes = self.buffered_writes(is_selected);
         // Each buffered write can hide one stored key.
         let stored_limit = if limit == 0 { 0 } else { limit.saturating_add(writes.len()) };
         let read = self.tx.read_at_revision(|at| self.read_range(&range, stored_limit, at));
@@ -117,9 +116,7 @@ impl<'t> TransactionView<'t> {
 
     fn write(self, full_key: Bytes, write: BufferedWrite) -> Result<()> {
         self.check(|| write.clone().into_command(full_key.clone()))?;
-        let mut state = self.tx.state.lock();
-        state.unmerged.remove(&full_key);
-        state.writes.insert(full_key, write);
+        self.tx.state.lock().writes.insert(full_key, write);
         Ok(())
     }
 
@@ -127,35 +124,10 @@ impl<'t> TransactionView<'t> {
         self.tx.state.lock().writes.get(full_key).cloned()
     }
 
-    /// Returns the buffered writes of the selected keys, after it has merged their values.
-    async fn merged_writes(
-        self,
-        is_selected: impl Fn(&[u8]) -> bool,
-    ) -> Result<Vec<(Bytes, BufferedWrite)>> {
-        let unmerged = Vec::from_iter(self.tx.state.lock().unmerged.keys().cloned());
-        for key in unmerged {
-            if is_selected(&key) {
-                self.merge_at_revision(&key).await?;
-            }
-        }
+    fn buffered_writes(self, is_selected: impl Fn(&[u8]) -> bool) -> Vec<(Bytes, BufferedWrite)> {
         let state = self.tx.state.lock();
         let selected = state.writes.iter().filter(|(key, _)| is_selected(key));
-        Ok(selected.map(|(key, write)| (key.clone(), write.clone())).collect())
-    }
-
-    /// Reads a key and merges its put, if that is one of the `unmerged` puts.
-    pub(super) async fn merge_at_revision(self, full_key: &Bytes) -> Result<()> {
-        if !self.tx.state.lock().unmerged.contains_key(full_key) {
-            return Ok(());
-        }
-        let stored = self.read_key(full_key.clone()).await?;
-        let mut state = self.tx.state.lock();
-        if let (Some(&(_, merge)), Some(stored)) = (state.unmerged.get(full_key), stored) {
-            let value = state.unmerged_value(full_key);
-            *value = merge(&self.store.scope().strip_key(full_key), stored.value(), value.clone())?;
-        }
-        state.unmerged.remove(full_key);
-        Ok(())
+        selected.map(|(key, write)| (key.clone(), write.clone())).collect()
     }
 
     /// Returns the stored version of a key, which then counts as read.
@@ -238,45 +210,25 @@ impl<'t> TransactionView<'t> {
     }
 }
 
-/// What typed values need to keep their unknown fields.
+/// What makes a typed put an edit.
 #[cfg(feature = "serde")]
 impl TransactionView<'_> {
-    /// Records that a typed read has found unknown fields in `value`.
-    pub(in crate::api) fn note_partial_read(self, key: Bytes, value: Bytes) {
+    /// Records that the attempt has decoded `value` with a type.
+    pub(in crate::api) fn note_read_as(self, type_id: TypeId, key: Bytes, value: Bytes) {
         let full_key = self.store.scope().add_prefix(key);
-        self.store.backend().caller_state().partial_reads.insert(&full_key);
         let mut state = self.tx.state.lock();
-        if !state.writes.contains_key(&full_key) {
-            state.partly_read.insert(full_key, value);
+        let is_stored = !state.writes.contains_key(&full_key);
+        let stored = state.typed_reads.entry((full_key, type_id)).or_default();
+        if is_stored {
+            *stored = Some(value);
         }
     }
 
-    /// Like [`put`](Self::put), but merges `value` with the one that it replaces.
-    pub(in crate::api) fn put_merged(
-        self,
-        key: &Bytes,
-        value: Bytes,
-        lease: LeaseId,
-        merge: Merge,
-    ) -> Result<()> {
-        let full_key = self.store.scope().full_key(key.clone())?;
-        let state = self.tx.state.lock();
-        let buffered =
-            state.writes.get(&full_key).filter(|_| !state.unmerged.contains_key(&full_key));
-        let known = buffered
-            .map(BufferedWrite::value)
-            .or_else(|| state.partly_read.get(&full_key).map(Some));
-        let is_known = known.is_some();
-        let value = match known.flatten() {
-            Some(old) => merge(key, old, value)?,
-            None => value,
-        };
-        drop(state);
-        self.write(full_key.clone(), BufferedWrite::Put(value, lease))?;
-        if !is_known {
-            self.tx.state.lock().unmerged.insert(full_key, (self.store.clone(), merge));
-        }
-        Ok(())
+    /// Returns the current value of a key, if the attempt has read the key with the type.
+    pub(in crate::api) fn value_if_read_as(self, type_id: TypeId, key: Bytes) -> Option<Bytes> {
+        let full_key = self.store.scope().add_prefix(key);
+        let stored = self.tx.state.lock().typed_reads.get(&(full_key.clone(), type_id))?.clone();
+        self.buffered(&full_key).map_or(stored, |write| write.value().cloned())
     }
 }
 

@@ -1,16 +1,14 @@
 //! The execution of a transaction, as a read or as a write.
 
-use std::future::poll_fn;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, mem};
 
 use super::{TxnOp, TxnResponse};
 use crate::api::Store;
-use crate::api::call::{Method, MethodCall, Steps, StepsLeft, SubmitContext, Submitted, yield_now};
+use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::kv::{encode_attempt, write_error};
 use crate::api::read_query::Read;
-use crate::api::write_back::{MergedValues, merge_values, wait_for_merge};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
@@ -25,11 +23,7 @@ pub(crate) struct TxnCall {
     pub(super) op: TxnOp,
     pub(super) freshness: Freshness,
     pub(super) timeout: Option<Duration>,
-    /// The reads that precede the transaction if its puts keep unknown fields.
-    pub(super) merging: Option<Box<StepsLeft<MergedValues>>>,
-    /// The error of a put that could not be merged: see [`TxnOp::set_merged_values`].
-    pub(super) ambiguous_put: Option<Error>,
-    /// `None` until `wait` or `poll` has merged the values.
+    /// `None` until the first call of `wait` or `poll`.
     pub(super) request: Option<TxnRequest>,
 }
 
@@ -115,41 +109,13 @@ impl TxnCall {
     }
 
     pub(crate) fn wait(&mut self) -> Result<TxnResponse> {
-        if self.request.is_none() && !self.op.unmerged_puts().is_empty() {
-            let store = self.store.clone();
-            wait_for_merge(&store, self.timeout, |context| self.poll_merge(context))??;
-        }
-        let result = self.request_mut().wait();
-        self.convert_result(result)
+        let response = self.request_mut().wait()?;
+        TxnResponse::new(&self.op, &self.store, response)
     }
 
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<TxnResponse>> {
-        if self.request.is_none()
-            && let Err(error) = ready!(self.poll_merge(context))
-        {
-            let failed = TxnRequest::new(&self.store, Err(error), self.freshness, self.timeout);
-            self.request = Some(failed);
-        }
-        let result = self.request_mut().poll(context);
-        result.map(|result| self.convert_result(result))
-    }
-
-    /// Merges the values of the puts, for a transaction that is submitted without its builder.
-    pub(in crate::api) async fn merge_values(&mut self) -> Result<()> {
-        poll_fn(|context| self.poll_merge(context)).await?;
-        self.ambiguous_put.take().map_or(Ok(()), Err)
-    }
-
-    fn poll_merge(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
-        let puts = self.op.unmerged_puts();
-        if puts.is_empty() {
-            return Poll::Ready(Ok(()));
-        }
-        let merging = self.merging.get_or_insert_with(|| merge_values(puts, self.timeout));
-        let values = ready!(merging.poll(context));
-        self.merging = None;
-        self.ambiguous_put = self.op.set_merged_values(values?);
-        Poll::Ready(Ok(()))
+        let response = self.request_mut().poll(context);
+        response.map(|response| TxnResponse::new(&self.op, &self.store, response?))
     }
 
     pub(in crate::api) fn to_command(&self) -> Result<TxnCommand> {
@@ -167,14 +133,6 @@ impl TxnCall {
             self.request = Some(TxnRequest::new(&self.store, txn, self.freshness, self.timeout));
         }
         self.request.as_mut().expect("the request was just created")
-    }
-
-    fn convert_result(&mut self, result: Result<TxnCommandResponse>) -> Result<TxnResponse> {
-        let response = result.map_err(|error| match error.kind() {
-            ErrorKind::FutureRevision(_) => self.ambiguous_put.take().unwrap_or(error),
-            _ => error,
-        });
-        TxnResponse::new(&self.op, &self.store, response?)
     }
 }
 

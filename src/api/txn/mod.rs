@@ -12,7 +12,6 @@ mod ops;
 mod response;
 #[cfg(test)]
 mod tests;
-mod write_back;
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ pub use self::grant_reads::LockRead;
 pub(crate) use self::grant_reads::{GrantReads, TakeResponse};
 pub(crate) use self::ops::check_handle;
 pub use self::ops::{IntoOps, Op};
-pub(super) use self::ops::{OpKind, PutOp};
+pub(super) use self::ops::{OpKind, PutOp, put_if_revision};
 pub(crate) use self::response::mismatch_error;
 pub use self::response::{OpResponse, TxnResponse};
 use super::call::impl_call;
@@ -155,8 +154,6 @@ impl Txn {
             op: TxnOp::default(),
             freshness: Freshness::default(),
             timeout: None,
-            merging: None,
-            ambiguous_put: None,
             request: None,
         };
         Self { call }

@@ -11,13 +11,16 @@ use super::{Compare, Txn, TxnCall, TxnOp};
 use crate::api::call::{Method, MethodCall};
 use crate::api::cursor::PagedQuery;
 use crate::api::read::GetQuery;
-use crate::api::write_back::Merge;
 use crate::api::{Scope, Store};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, Order, Query, SortBy};
+use crate::state_machine::Rejection;
 use crate::state_machine::queue::JobCommand;
-use crate::state_machine::txn::{DeleteCommand, MAX_DEPTH, OpCommand, PutCommand, TxnCommand};
+use crate::state_machine::txn::{
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, OpCommand,
+    PutCommand, TxnCommand,
+};
 
 /// An operation of a [`Txn`].
 ///
@@ -83,16 +86,20 @@ impl OpKind {
 pub(in crate::api) struct PutOp {
     pub(in crate::api) put: PutCommand,
     pub(in crate::api) if_absent: bool,
-    /// Set while the value must still be merged with the stored one.
-    pub(in crate::api) merge: Option<Merge>,
+    /// The modification revision that the key must have. Otherwise the whole request fails.
+    pub(in crate::api) if_revision: Option<Revision>,
 }
 
 impl PutOp {
-    /// Returns a put command. With `if_absent`, wraps it in a transaction that checks for the key.
+    /// Returns a put command. With a condition, wraps it in a transaction that checks the key.
     fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
         let put = PutCommand { key: scope.full_key(self.put.key.clone())?, ..self.put.clone() };
         if !self.if_absent {
-            return Ok(OpCommand::Put(put));
+            let Some(revision) = self.if_revision else { return Ok(OpCommand::Put(put)) };
+            let at = Some(Rejection::conflict_marker(revision));
+            let failure =
+                vec![OpCommand::Range(Query { at, ..Query::new(KeyRange::key(&put.key)) })];
+            return Ok(OpCommand::Txn(TxnCommand { failure, ..put_if_revision(put, revision) }));
         }
         put.check_keeps_nothing()?;
         let compares = vec![Compare::absent(&self.put.key).to_command(scope)?];
@@ -106,11 +113,25 @@ impl PutOp {
     }
 }
 
+/// Returns a transaction that runs `put` only if its key has the modification revision `revision`.
+pub(in crate::api) fn put_if_revision(put: PutCommand, revision: Revision) -> TxnCommand {
+    let is_unchanged = CompareCondition {
+        range: KeyRange::key(&put.key),
+        operator: CompareOperator::Equal,
+        target: CompareTarget::ModRevision(revision),
+    };
+    TxnCommand {
+        compares: vec![is_unchanged],
+        success: vec![OpCommand::Put(put)],
+        failure: Vec::new(),
+    }
+}
+
 impl Op {
     /// Writes `value` under `key`, like [`Store::put`].
     pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Self {
         let put = PutCommand::new(key.into_bytes(), value.into_bytes());
-        Self::new(OpKind::Put(PutOp { put, if_absent: false, merge: None }))
+        Self::new(OpKind::Put(PutOp { put, if_absent: false, if_revision: None }))
     }
 
     /// Reads `key`, like [`Store::get`].
@@ -288,9 +309,9 @@ impl_op_options! {
 
 impl From<Txn> for Op {
     fn from(txn: Txn) -> Self {
-        let TxnCall { store, op, merging, request, .. } = txn.call;
-        let is_new = merging.is_none() && request.is_none();
-        let kind = if is_new { OpKind::nested(op) } else { OpKind::Failed(polled_error()) };
+        let TxnCall { store, op, request, .. } = txn.call;
+        let kind =
+            if request.is_none() { OpKind::nested(op) } else { OpKind::Failed(polled_error()) };
         Self { kind, store: Some(store) }
     }
 }

@@ -122,10 +122,12 @@ impl OpResponse {
             (OpKind::Put(_), OpCommandResponse::Put { revision, prev }) => {
                 Self::Put(PutResponse::new(store, revision, prev))
             }
-            // A put with `if_absent` is a nested transaction, which reads the key if it exists.
+            // A put with a condition is a nested transaction. With `if_absent`, it reads a key that
+            // exists.
             (OpKind::Put(_), OpCommandResponse::Txn(mut nested)) => {
                 let prev = match nested.responses.pop() {
                     Some(OpCommandResponse::Range { mut page, .. }) => page.kvs.pop(),
+                    Some(OpCommandResponse::Put { prev, .. }) => prev,
                     _ => None,
                 };
                 let put = PutResponse::new(store, nested.revision, prev);

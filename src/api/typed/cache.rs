@@ -56,7 +56,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// The errors of [`Cache::range`]. A value that cannot be decoded is an error only in its item.
     pub fn range(&self, range: impl Into<KeyRange>) -> Result<Vec<Result<Typed<T>, DecodeError>>> {
-        Ok(decode_items(&self.records.codec, self.cache.range(range)?))
+        Ok(decode_items(self.records.codec(), self.cache.range(range)?))
     }
 
     /// Adds a function that is called for every change, like [`Cache::on_change`].

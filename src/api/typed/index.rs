@@ -262,7 +262,7 @@ impl<K: Ord + Clone, T, C: Codec<T>> IndexShared<K, T, C> {
         let mut added = None;
         // A panic must not lose the other changes, which the feed no longer has.
         contain_panic("the function of an index", || {
-            added = Some(match decode_kv(&self.records.codec, kv) {
+            added = Some(match decode_kv(self.records.codec(), kv) {
                 Ok(value) => {
                     entries.insert(CacheEntry(kv.clone()), (self.terms_of)(&value));
                     Ok(())

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 
-use super::{Codec, Json, TypedStore, encode, merge_for, undecodable};
+use super::{Codec, Json, TypedStore, edited, encode, undecodable};
 use crate::api::transact::TransactionView;
 use crate::api::{Transact, TransactResponse, Transaction, TransactionRange};
 use crate::base::ids::LeaseId;
@@ -16,8 +16,8 @@ use crate::mvcc::{IntoBytes, KeyRange};
 /// Reads and writes values of the type `T` in a [`Transaction`].
 ///
 /// Created by [`TypedStore::within`], [`Transaction::typed`] and [`Transaction::typed_with`]. A
-/// function can hold several views, and each sees the writes of the others. Once a typed read has
-/// found [unknown fields](TypedStore#unknown-fields) in a key, a put of that key keeps them.
+/// function can hold several views, and each sees the writes of the others. A put of a key that
+/// the attempt has read with the type `T` is an [edit](TypedStore#edits).
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -89,14 +89,13 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// Changes the value of a key atomically. The response has the new value.
     ///
     /// This is a [transaction](Transact) on one key, so `change` runs again after a conflict. The
-    /// key keeps its lease and its [unknown fields](Self#unknown-fields). If it does not exist,
+    /// write is an [edit](Self#edits), and the key keeps its lease. If the key does not exist,
     /// `change` does not run, and the value in the response is `None`.
     ///
-    /// If the value has the same encoding before and after `change`, the call is only a
-    /// linearizable read, and no watcher wakes. It then fails with [`Lost`](crate::ErrorKind::Lost)
-    /// only if this process already knows that the fence of the handle is lost. With [`Json`], a
-    /// new order of a map or a `HashSet` is no change, and neither is the default of a field that
-    /// is not stored. Write those with a put.
+    /// If the edit changes nothing in the stored bytes, the call is only a linearizable read, and
+    /// no watcher wakes. It then fails with [`Lost`](crate::ErrorKind::Lost) only if this process
+    /// already knows that the fence of the handle is lost. With [`Json`], a new order of a map or a
+    /// `HashSet` is no change, but the first update of a record stores its missing defaults.
     ///
     /// To refuse a change with an error, or to return something else, use this handle
     /// [`within`](Self::within) a transaction.
@@ -161,16 +160,20 @@ impl<'t, T, C: Codec<T>> TypedTransaction<'t, T, C> {
 
     /// Writes a key when the transaction commits.
     ///
+    /// If this attempt has read the key with the type `T`, the put is an [edit](TypedStore#edits).
+    /// Otherwise it stores exactly `value`.
+    ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) for an empty key, if the codec fails, or if an
-    /// unknown field cannot be kept. If the typed read was outside of the function, a later read or
-    /// the commit returns the last of these errors.
+    /// [`is_invalid`](crate::Error::is_invalid) for an empty key, or if the codec fails.
     pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
         self.put_leased(key, value, LeaseId::new(0))
     }
 
-    /// Like [`put`](Self::put), but drops the stored fields that `T` does not know.
+    /// Like [`put`](Self::put), but always stores exactly `value`.
+    ///
+    /// Use it to put another object in the place of a record that the attempt has read. That object
+    /// would otherwise inherit the fields of the record that `T` does not know.
     ///
     /// # Errors
     ///
@@ -191,11 +194,8 @@ impl<'t, T, C: Codec<T>> TypedTransaction<'t, T, C> {
         lease: LeaseId,
     ) -> Result<()> {
         let key = key.into_bytes();
-        let value = encode(self.codec, value.borrow())?;
-        match merge_for(self.codec, self.view.store, &key) {
-            Some(merge) => self.view.put_merged(&key, value, lease, merge),
-            None => self.view.put(key, value, lease),
-        }
+        let value = self.encode_put(&key, value.borrow())?;
+        self.view.put(key, value, lease)
     }
 
     /// Like [`put`](Self::put), but the key must exist, and keeps its lease.
@@ -208,7 +208,9 @@ impl<'t, T, C: Codec<T>> TypedTransaction<'t, T, C> {
         key: impl IntoBytes,
         value: impl Borrow<T>,
     ) -> Result<()> {
-        self.put_encoded_keeping_lease(key.into_bytes(), encode(self.codec, value.borrow())?).await
+        let key = key.into_bytes();
+        let value = self.encode_put(&key, value.borrow())?;
+        self.view.put_keeping_lease(key, value).await
     }
 
     /// Deletes a key when the transaction commits.
@@ -231,24 +233,26 @@ impl<'t, T, C: Codec<T>> TypedTransaction<'t, T, C> {
         change: impl FnOnce(&mut T),
     ) -> Result<Option<T>> {
         let key = key.into_bytes();
-        let Some(mut value) = self.get(&key).await? else { return Ok(None) };
+        let Some(stored) = self.view.get(key.clone()).await? else { return Ok(None) };
+        let mut value = decode(self.view, self.codec, key.clone(), stored.clone())?;
         // The stored bytes are no basis, because equal values can have different bytes.
-        let before = self.codec.encode(&value).ok();
+        let read = self.codec.encode(&value).ok();
         change(&mut value);
-        let after = encode(self.codec, &value)?;
-        if before.is_none_or(|before| !self.codec.is_same_value(&before, &after)) {
-            self.put_encoded_keeping_lease(key, after).await?;
+        let new = encode(self.codec, &value)?;
+        let recode = self.codec.json_recode();
+        let new = edited(recode, self.view.store, &key, &stored, read.as_deref(), new);
+        if new != stored {
+            self.view.put_keeping_lease(key, new).await?;
         }
         Ok(Some(value))
     }
 
-    async fn put_encoded_keeping_lease(&self, key: Bytes, mut value: Bytes) -> Result<()> {
-        if let Some(merge) = merge_for(self.codec, self.view.store, &key)
-            && let Some(old) = self.view.get(key.clone()).await?
-        {
-            value = merge(&key, &old, value)?;
-        }
-        self.view.put_keeping_lease(key, value).await
+    fn encode_put(&self, key: &Bytes, value: &T) -> Result<Bytes> {
+        let new = encode(self.codec, value)?;
+        Ok(match self.view.value_if_read_as(typeid::of::<T>(), key.clone()) {
+            Some(old) => edited(self.codec.json_recode(), self.view.store, key, &old, None, new),
+            None => new,
+        })
     }
 }
 
@@ -256,15 +260,13 @@ fn decode<T>(
     view: TransactionView<'_>,
     codec: &impl Codec<T>,
     key: Bytes,
-    value: Bytes,
+    bytes: Bytes,
 ) -> Result<T> {
-    let decoded = codec.decode_stored(&value).map_err(|cause| {
+    let value = codec.decode(&bytes).map_err(|cause| {
         undecodable(format_args!("the value of \"{}\"", key.escape_ascii()), cause)
     })?;
-    if decoded.is_partial {
-        view.note_partial_read(key, value);
-    }
-    Ok(decoded.value)
+    view.note_read_as(typeid::of::<T>(), key, bytes);
+    Ok(value)
 }
 
 impl<T, C> fmt::Debug for TypedTransaction<'_, T, C> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::{Codec, DecodeError, Json, StoreCodec, Typed, TypedRead, decode_items, decode_kv};
+use super::{Codec, DecodeError, Json, Typed, TypedRead, decode_items, decode_kv};
 use crate::api::watch::{Pull, PullResult, WatchEndState, impl_stream};
 use crate::api::{
     Header, ListAndWatch, Listing, Next, Store, Watch, WatchBatch, WatchEnd, WatchIter, Watcher,
@@ -38,7 +38,7 @@ type DecodeFn<T> = Arc<dyn Fn(&KeyValue) -> Result<T> + Send + Sync>;
 #[must_use = "a watch does nothing unless it is started"]
 pub struct TypedWatch<T, C = Json> {
     watch: Watch,
-    codec: Arc<StoreCodec<C>>,
+    codec: Arc<C>,
     values: PhantomData<fn() -> T>,
 }
 
@@ -53,7 +53,7 @@ macro_rules! forward_watch_options {
 }
 
 impl<T, C: Codec<T>> TypedWatch<T, C> {
-    pub(super) fn new(watch: Watch, codec: Arc<StoreCodec<C>>) -> Self {
+    pub(super) fn new(watch: Watch, codec: Arc<C>) -> Self {
         Self { watch, codec, values: PhantomData }
     }
 
@@ -82,7 +82,7 @@ impl<T, C: Codec<T>> TypedWatch<T, C> {
     pub fn list(self) -> TypedRead<ListAndWatch, TypedListing<T>> {
         TypedRead::new(self.watch.list(), &self.codec, |codec, listing| {
             let Listing { header, kvs, watcher } = listing?;
-            let kvs = decode_items(codec, kvs);
+            let kvs = decode_items(&**codec, kvs);
             let watcher = TypedWatcher::new(watcher, codec);
             Ok(TypedListing { header, kvs, watcher })
         })
@@ -113,7 +113,7 @@ pub struct TypedWatcher<T> {
 }
 
 impl<T> TypedWatcher<T> {
-    fn new(watcher: Watcher, codec: &Arc<StoreCodec<impl Codec<T>>>) -> Self {
+    fn new(watcher: Watcher, codec: &Arc<impl Codec<T>>) -> Self {
         let codec = Arc::clone(codec);
         Self { watcher, decode: Arc::new(move |kv| decode_kv(&*codec, kv)) }
     }

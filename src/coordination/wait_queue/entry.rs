@@ -122,7 +122,7 @@ impl WaitQueueEntry {
         ops: Vec<Op>,
         context: &CallContext,
     ) -> Result<TxnResponse> {
-        let txn = ReleaseTxn::new(store, ops, self.key.clone(), context).await;
+        let txn = ReleaseTxn::new(store, ops, self.key.clone());
         let cause = if self.is_lost() { EndCause::Abandoned } else { EndCause::Released };
         let Some(_departure) = self.begin_leaving(cause) else {
             return txn.and_then(|_| Err(self.lost_error()));

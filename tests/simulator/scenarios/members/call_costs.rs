@@ -105,6 +105,10 @@ async fn writes(probe: Probe) -> Result<()> {
     let txn = store.txn().when(Compare::absent(probe.key())).then(Op::put(probe.key(), "3"));
     probe.time(txn).await?;
     probe.time(store.compact(revision)).await?;
+    let numbers = numbers(&probe).await?;
+    let record = numbers.get("a").await?.expect("it was just written");
+    probe.time(numbers.write_back(&record)).await?;
+    probe.time(numbers.put("a", 1)).await?;
     probe.time(store.attributes().put(probe.key(), "1")).await?;
     probe.time(store.attributes().delete(probe.key())).await?;
     let lease = probe.time(store.grant(TTL)).await?.id;

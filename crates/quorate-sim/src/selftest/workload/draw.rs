@@ -139,7 +139,15 @@ impl KvClient {
         if self.rng.chance(self.workload.mix.options / 4) {
             return PutCommand { prev, ignore_value: true, ..PutCommand::new(key, Bytes::new()) };
         }
-        PutCommand { prev, ..PutCommand::new(key, self.value()) }
+        let value = self.value();
+        // Some values are records of an older and of a newer type: see `perform::OlderRecord`.
+        let id = value.escape_ascii();
+        let value = match self.writes % 4 {
+            0 => format!(r#"{{"id":"{id}"}}"#).into(),
+            1 => format!(r#"{{"id":"{id}","token":1}}"#).into(),
+            _ => value,
+        };
+        PutCommand { prev, ..PutCommand::new(key, value) }
     }
 
     /// Draws a deletion.

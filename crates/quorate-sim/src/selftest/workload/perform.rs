@@ -12,11 +12,29 @@ use crate::history::{CallError, CallResponse, History, Kv, Operation};
 use quorate::internals::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, Query,
 };
-use quorate::kv::ChunkedRead;
+use quorate::kv::{ChunkedRead, GetResponse};
+use quorate::typed::{Codec, Json};
 use quorate::{Compare, Error, Store};
 
 /// The number of keys in a chunk.
 const CHUNK_KEYS: usize = 16;
+
+/// A record without the field `token`, which other values of the same keys have.
+///
+/// A put of such a record is typed, and gets decode their values with this type. The checker finds
+/// no call for a write that stores anything but the value of its put (`HLP-22`).
+#[derive(serde::Serialize, serde::Deserialize)]
+struct OlderRecord {
+    id: String,
+}
+
+impl OlderRecord {
+    /// Returns the record whose encoding is `value`, if there is one.
+    fn encoded_as(value: &[u8]) -> Option<Self> {
+        let record: Self = Json.decode(value).ok()?;
+        (Json.encode(&record).ok()? == value).then_some(record)
+    }
+}
 
 /// Makes the calls of all clients, and checks each response when it arrives. Cheap to clone.
 #[derive(Clone)]
@@ -154,8 +172,11 @@ macro_rules! compare_with {
 pub(crate) async fn perform(store: &Store, op: &Operation, timeout: Duration) -> CallResponse {
     match op.clone() {
         Operation::Put(put) => {
-            let call = with_put_options!(store.put(put.key.clone(), put.value.clone()), &put);
-            CallResponse::from(&call.timeout(timeout).await)
+            let call = match OlderRecord::encoded_as(&put.value) {
+                Some(record) => store.typed::<OlderRecord>().put(put.key.clone(), record),
+                None => store.put(put.key.clone(), put.value.clone()),
+            };
+            CallResponse::from(&with_put_options!(call, &put).timeout(timeout).await)
         }
         Operation::Delete(DeleteCommand { range, prev }) => {
             let delete = store.delete(range).timeout(timeout);
@@ -165,7 +186,12 @@ pub(crate) async fn perform(store: &Store, op: &Operation, timeout: Duration) ->
         Operation::Get { key, at, serializable } => {
             let get = store.get(key).timeout(timeout).at(at.unwrap_or_default());
             let get = if serializable { get.serializable() } else { get };
-            CallResponse::from(&get.await)
+            let response = get.await;
+            if let Ok(GetResponse { kv: Some(kv), .. }) = &response {
+                // Only an effect on later puts would matter, and other values are no records.
+                let _ = store.typed::<OlderRecord>().decode(kv.clone());
+            }
+            CallResponse::from(&response)
         }
         Operation::Range { query, serializable } => {
             let read =

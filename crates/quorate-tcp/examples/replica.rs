@@ -34,7 +34,7 @@ pub(crate) async fn main() -> Result<()> {
     let name = replica.name();
     let clients = replica.client_listener().local_addr();
     let http = replica.http_listener();
-    println!("{name} is open: at {clients}, {} and {}", http.probes_addr(), http.dashboard_url());
+    println!("{name} is open: at {clients}, {} and {}", http.probes_addr(), http.dashboard_addr());
 
     // The TTL is raised to the minimum.
     let lead = replica.store().election("jobs").lead(name, run_jobs).ttl(Duration::ZERO);

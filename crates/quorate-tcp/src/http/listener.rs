@@ -42,9 +42,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves the probes on one address, and the dashboard on another, on threads of this crate.
 ///
-/// The [URL](HttpListener::dashboard_url) of the dashboard contains a secret. The call logs that
-/// URL, and `quorate dashboard` prints it. The first call stores the secret in the node's data
-/// directory, and blocks for that write.
+/// The [URL](HttpListener::dashboard_url) of the dashboard contains a secret, so it is not logged:
+/// `quorate dashboard` prints it. The first call stores the secret in the node's data directory,
+/// and blocks for that write.
 ///
 /// On a loopback address, the dashboard answers only requests for `localhost` or an IP address.
 ///
@@ -72,7 +72,7 @@ pub fn serve(
     let private = bind(dashboard_address).map_err(|error| explain("dashboard", error))?;
     let http = HttpListener::new(node, &runtime, public, private, probes(node))?;
     let member = node.status().name;
-    let dashboard = http.dashboard_url();
+    let dashboard = http.hint();
     log_event(|| {
         tracing::info!(member, dashboard = %Escaped(&dashboard), "the dashboard is listening");
     });
@@ -136,6 +136,11 @@ impl HttpListener {
     pub fn dashboard_url(&self) -> &str {
         &self.dashboard_url
     }
+
+    /// Describes the dashboard for a log, without its secret.
+    pub(crate) fn hint(&self) -> String {
+        format!("{} (`quorate dashboard` prints the URL)", self.dashboard_address)
+    }
 }
 
 impl fmt::Debug for HttpListener {
@@ -183,8 +188,7 @@ fn browsable(mut address: SocketAddr) -> SocketAddr {
 }
 
 async fn ask_for_secret() -> (StatusCode, &'static str) {
-    let text = "the address of the dashboard contains a secret: get it with `quorate dashboard`, \
-                or from the log of the member\n";
+    let text = "the address of the dashboard contains a secret: get it with `quorate dashboard`\n";
     (StatusCode::FORBIDDEN, text)
 }
 

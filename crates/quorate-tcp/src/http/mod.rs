@@ -6,7 +6,7 @@
 //!
 //! ```no_run
 //! # fn example(node: quorate::Node) -> std::io::Result<()> {
-//! // The probes are on port 8080. The log and `quorate dashboard` have the URL of the dashboard.
+//! // The probes are on port 8080. `quorate dashboard` prints the URL of the dashboard.
 //! let _http = quorate_tcp::http::serve(&node, "0.0.0.0:8080", "127.0.0.1:8081")?;
 //! # Ok(())
 //! # }

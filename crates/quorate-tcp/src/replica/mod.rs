@@ -177,10 +177,12 @@ impl Replica {
             let published = folder.publish(&clients.local_addr().to_string(), http.dashboard_url());
             published.map_err(|error| dev::unusable(folder, &error))?;
         }
+        // More people can read the log of a real cluster than may see its dashboard.
+        let dashboard = if dev.is_some() { http.dashboard_url().to_owned() } else { http.hint() };
         log_event(|| {
             tracing::info!(
                 member = name, clients = %clients.local_addr(), probes = %http.probes_addr(),
-                dashboard = %Escaped(http.dashboard_url()), "the replica is listening"
+                dashboard = %Escaped(&dashboard), "the replica is listening"
             );
         });
         let task = supervise(&runtime, &node, &supervisor, stop_delay);

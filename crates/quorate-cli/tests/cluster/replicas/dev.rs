@@ -49,6 +49,7 @@ fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
             .map(|port| (format!("QUORATE_LISTEN_{port}"), "127.0.0.1:0")),
     );
     service.processes.start("dev", command).wait_for("the data has no second copy");
+    let logged = service.processes.process("dev").wait_for("the replica is listening");
     service.next_leader();
     service.processes.kill("dev");
     service.processes.restart("dev");
@@ -76,6 +77,7 @@ fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
     let url = fs::read_to_string(folder.join("dashboard")).unwrap();
     let (address, path) = url.trim().strip_prefix("http://").unwrap().split_once('/').unwrap();
     assert!(get(address, &format!("/{path}.json")).contains(r#""test""#));
+    assert!(logged.contains(path), "the log of the dev mode has the secret: {logged}");
     for path in ["/", "/overview.json", "/guess/overview.json"] {
         assert!(get(address, path).contains(" 403 "), "{path}");
     }
@@ -83,13 +85,17 @@ fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
 
 /// ALM-29
 #[test]
-fn only_the_log_and_an_operator_get_the_lasting_address_of_a_dashboard() {
+fn only_an_operator_gets_the_lasting_address_of_a_dashboard() {
     let mut service = Service::new();
     let mut start = || {
         let command = service.replica(0, "members.pem");
         let line = service.processes.start("a", command).wait_for("the replica is listening");
-        let (_, url) = line.split_once("http://").unwrap();
-        let (address, path) = url.split_whitespace().next().unwrap().split_once('/').unwrap();
+        let printed = service.program("dashboard --json --node a").output().unwrap().stdout;
+        let printed: Value = serde_json::from_slice(&printed).unwrap();
+        let url = printed["url"].as_str().unwrap();
+        let (address, path) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
+        let secret = path.strip_suffix("/overview").unwrap();
+        assert!(!line.contains(secret) && line.contains("`quorate dashboard`"), "{line}");
         assert!(get(address, "/overview.json").contains(" 403 "));
         assert!(get(address, &format!("/{path}.json")).contains(r#""name":"a""#));
 
@@ -99,7 +105,9 @@ fn only_the_log_and_an_operator_get_the_lasting_address_of_a_dashboard() {
         service.check("dashboard --json --node a", 0, &row);
         let (code, text) = run(service.program("dashboard --credentials credentials/worker.pem"));
         assert!(code == 3 && text.contains("`administration`") && !text.contains(path), "{text}");
-        service.processes.kill("a");
+        service.processes.process("a").signal(ProcessSignal::Terminate);
+        let (_, log) = service.processes.take("a").wait();
+        assert!(log.contains(&line) && !log.contains(secret), "{log}");
         path.to_owned()
     };
     assert_eq!(start(), start());

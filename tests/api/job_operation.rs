@@ -61,6 +61,36 @@ fn a_worker_without_jobs_is_shown_until_it_stops() -> Result<()> {
     Ok(())
 }
 
+/// JOB-22
+#[test]
+fn a_job_that_has_failed_counts_as_retrying_until_it_ends() -> Result<()> {
+    let cluster = open(1);
+    let store = cluster.store_at(0);
+    let session = store.session(TIMEOUT).wait()?;
+    let queue = store.queue("mail");
+    let claim = || queue.claim().session(&session).backoff(TIMEOUT * 9, TIMEOUT * 9).wait();
+    let retrying = || cluster.at(0).monitor().overview().wait().unwrap().queues[0].retrying;
+    queue.enqueue("").id("later").delay(TIMEOUT * 9).wait()?;
+    for id in ["done", "dead"] {
+        queue.enqueue("").id(id).wait()?;
+        let first = claim()?;
+        assert_eq!(retrying(), 0);
+        first.fail("no route").wait()?;
+        assert_eq!(retrying(), 1, "delayed");
+        queue.retry(id).wait()?;
+        assert_eq!(retrying(), 1, "ready");
+        let second = claim()?;
+        assert_eq!(retrying(), 1, "claimed");
+        if id == "done" {
+            second.ack().wait()?;
+        } else {
+            second.reject("no such user").wait()?;
+        }
+        assert_eq!(retrying(), 0, "{id}");
+    }
+    Ok(())
+}
+
 #[test]
 fn the_oldest_ready_job_can_have_any_priority_and_id() -> Result<()> {
     let cluster = open(1);

@@ -38,7 +38,7 @@ pub struct QueueSummary {
     pub ordering_keys: u64,
     /// The number of jobs that are waiting for their delay or backoff to end.
     pub delayed: u64,
-    /// How many of the delayed jobs have failed before.
+    /// The number of jobs that have failed before, and are neither dead nor done.
     pub retrying: u64,
     /// The number of jobs that wait for a worker.
     pub ready: u64,

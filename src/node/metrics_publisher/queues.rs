@@ -17,7 +17,7 @@ type MetricDefinition = (&'static str, &'static str);
 pub(super) const JOBS: MetricDefinition =
     ("quorate_queue_jobs", "jobs that are blocked, delayed, ready, claimed or dead");
 pub(super) const RETRYING: MetricDefinition =
-    ("quorate_queue_retrying_jobs", "delayed jobs that have failed before");
+    ("quorate_queue_retrying_jobs", "unfinished jobs that have failed before");
 pub(super) const WORKERS: MetricDefinition =
     ("quorate_queue_workers", "workers that have a session");
 pub(super) const PAUSED: MetricDefinition = ("quorate_queue_paused", "1 while the queue is paused");

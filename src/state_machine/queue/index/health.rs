@@ -31,7 +31,8 @@ const SEARCHED_PRIORITIES: usize = 32;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueCounts {
     by_state: [u64; JobState::ALL.len()],
-    /// The delayed jobs that have failed before.
+    /// The unfinished jobs that have failed before. A retry passes through several states, so a
+    /// count of one state would come and go while every attempt fails.
     pub retrying: u64,
     /// The ordering keys that have an unfinished job.
     pub ordering_keys: u64,
@@ -51,7 +52,7 @@ impl QueueCounts {
 
     fn change(&mut self, state: JobState, record: &JobRecord, change: impl Fn(&mut u64)) {
         change(&mut self.by_state[state as usize]);
-        if state == JobState::Delayed && record.attempts > 0 {
+        if state.is_unfinished() && record.attempts > 0 {
             change(&mut self.retrying);
         }
         if state == JobState::Claimed && record.until != 0 {

@@ -166,6 +166,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: The member could not start again with its certificate files}
+      - alert: QuorateReadinessHeld
+        expr: quorate_alarm{kind="readiness_held"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: The application keeps its replica unready}
       - alert: QuorateRoleStalled
         expr: quorate_alarm{kind="role_stalled"} > 0
         labels: {severity: warning}

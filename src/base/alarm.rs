@@ -136,6 +136,9 @@ alarm_kinds! {
     CertificateExpiring = "certificate_expiring",
 
     // Work of the application is not done.
+    /// The application keeps the probe `/ready` failing, with `Replica::hold_readiness` of
+    /// `quorate-tcp`. The member itself can work.
+    ReadinessHeld = "readiness_held",
     /// The work of a role on this node has stalled, now or within the last five minutes.
     ///
     /// Also raised while a loop [is not polled](crate::role::RoleLoop#work-that-blocks).

@@ -6,7 +6,7 @@ use super::Monitor;
 use super::clients::{ClientVersion, list_versions};
 use crate::admin::stopped::StateStatus;
 use crate::api::{Call, Store};
-use crate::base::alarm::Alarm;
+use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{ClusterId, NodeId, Term};
 use crate::base::members::{MemberInfo, MemberRole, MemberState};
@@ -28,8 +28,8 @@ pub struct NodeSummary {
     pub cluster: ClusterId,
     /// Whether the node takes part in the cluster.
     pub state: MemberState,
-    /// Whether the node meets the conditions of [`Node::wait_ready`](crate::Node::wait_ready)
-    /// within half an election timeout.
+    /// Whether the node passes [`Node::check_readiness`](crate::Node::check_readiness) within half
+    /// an election timeout, and its application does not [hold it](AlarmKind::ReadinessHeld).
     pub is_ready: bool,
     /// The current Raft term.
     pub term: Term,
@@ -124,13 +124,16 @@ impl NodeSummary {
         };
         let mut members: Vec<_> = list.members.iter().map(describe).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
+        // These two also fail the probe `/ready`, although the member does its part.
+        let is_held = alarms.iter().any(|alarm| alarm.kind == AlarmKind::ReadinessHeld);
+        let is_ready = status.is_ready && !is_held && !node.backend().has_room_only_elsewhere();
 
         Ok(Self {
             name: status.name,
             id: status.id,
             cluster: status.cluster,
             state: status.state,
-            is_ready: status.is_ready,
+            is_ready,
             term: status.raft.term,
             data_age,
             is_stalled: list.is_stalled,

@@ -144,6 +144,7 @@ fn a_full_member_fails_its_probe_but_still_serves_an_operator() {
     check(http.probes_addr(), "/ready", 503);
     check(http.probes_addr(), "/live", 200);
     node.wait_ready(TIMEOUT).wait().unwrap();
+    assert!(json(&http).contains(r#""is_ready":false"#), "the dashboard agrees with the probe");
 
     let connector = cluster.connector(&[2], "operator", Access::all());
     let operator = quorate::client::connect(connector).wait().unwrap();

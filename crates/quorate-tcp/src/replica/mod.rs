@@ -163,7 +163,7 @@ impl Replica {
         };
         let ReplicaSettings { access, dev, stop_delay, .. } = settings;
         let access = move |client: &str| access.get(client).cloned();
-        let holds = ReadinessHolds::default();
+        let holds = ReadinessHolds::new(node.alarm_source());
         let hold_until_run = Mutex::new(Some(holds.add(&"the application has not called `run`")));
         let shown = holds.clone();
         let routes = probes_with(&node, move || shown.describe());
@@ -270,7 +270,8 @@ impl Replica {
     /// holds can exist together. The routes of [`http::probes`](crate::http::probes) ignore them.
     ///
     /// The body of `/ready` shows the first 200 characters of `reason` as plain text, for up to 8
-    /// holds. That port has no login, so the reason must contain no secret.
+    /// holds. That port has no login, so the reason must contain no secret. The dashboard and
+    /// `quorate status` show the reasons in an [alarm](quorate::alarm::AlarmKind::ReadinessHeld).
     ///
     /// Do not hold the readiness until [all replicas are updated](Store::wait_for_version): the
     /// rollout would never reach the second replica.

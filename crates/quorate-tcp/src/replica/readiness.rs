@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate::Escaped;
+use quorate::alarm::{Alarm, AlarmKind, AlarmSource};
 
 /// The maximum number of characters that a hold keeps of its reason.
 const MAX_REASON_CHARS: usize = 200;
 
-/// The maximum number of reasons in the body of `/ready`.
+/// The maximum number of reasons in the body of `/ready`, and in the alarm.
 const MAX_SHOWN_REASONS: usize = 8;
 
 /// Keeps `/ready` of a replica failing until it is dropped. Created by
@@ -34,35 +35,63 @@ pub struct ReadinessHold {
 
 impl Drop for ReadinessHold {
     fn drop(&mut self) {
-        self.holds.0.lock().remove(&self.number);
+        let mut list = self.holds.0.lock();
+        list.reasons.remove(&self.number);
+        list.update_alarm();
     }
 }
 
 impl fmt::Debug for ReadinessHold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let reason = self.holds.0.lock().get(&self.number).cloned().unwrap_or_default();
+        let reason = self.holds.0.lock().reasons.get(&self.number).cloned().unwrap_or_default();
         f.debug_struct("ReadinessHold").field("reason", &reason).finish()
     }
 }
 
-/// The reason of each hold of one replica, the oldest first. Clones share the holds.
-#[derive(Clone, Default)]
-pub(super) struct ReadinessHolds(Arc<Mutex<BTreeMap<u64, String>>>);
+/// The holds of one replica. Clones share them.
+#[derive(Clone)]
+pub(super) struct ReadinessHolds(Arc<Mutex<HoldList>>);
+
+struct HoldList {
+    /// The reason of each hold, the oldest first.
+    reasons: BTreeMap<u64, String>,
+    /// Shows the reasons in the dashboard, the CLI and the metrics.
+    alarm: AlarmSource,
+}
 
 impl ReadinessHolds {
+    pub(super) fn new(alarm: AlarmSource) -> Self {
+        Self(Arc::new(Mutex::new(HoldList { reasons: BTreeMap::new(), alarm })))
+    }
+
     pub(super) fn add(&self, reason: &dyn Display) -> ReadinessHold {
         let reason = reason.to_string().trim().chars().take(MAX_REASON_CHARS).collect();
-        let mut reasons = self.0.lock();
-        let number = reasons.last_key_value().map_or(0, |(last, _)| last + 1);
-        reasons.insert(number, reason);
+        let mut list = self.0.lock();
+        let number = list.reasons.last_key_value().map_or(0, |(last, _)| last + 1);
+        list.reasons.insert(number, reason);
+        list.update_alarm();
         ReadinessHold { holds: self.clone(), number }
     }
 
     /// Returns the body of `/ready` with a line for each reason, or `None` without a hold.
     pub(super) fn describe(&self) -> Option<String> {
-        let reasons = self.0.lock();
-        let shown = reasons.values().take(MAX_SHOWN_REASONS);
+        let list = self.0.lock();
+        let shown = list.reasons.values().take(MAX_SHOWN_REASONS);
         let lines = shown.map(|reason| format!("not ready: {}\n", Escaped(reason)));
-        (!reasons.is_empty()).then(|| lines.collect())
+        (!list.reasons.is_empty()).then(|| lines.collect())
+    }
+}
+
+impl HoldList {
+    fn update_alarm(&self) {
+        let mut shown = Vec::from_iter(self.reasons.values().take(MAX_SHOWN_REASONS).cloned());
+        if self.reasons.len() > shown.len() {
+            shown.push(format!("and {} more", self.reasons.len() - shown.len()));
+        }
+        let problem = format!("the application is not ready: {}", shown.join("; "));
+        let remedy = "`/ready` fails until the application ends its hold, so a rollout waits; if \
+                      this lasts, read the log of this replica";
+        let alarm = Alarm::new(AlarmKind::ReadinessHeld, problem, remedy);
+        self.alarm.set((!shown.is_empty()).then_some(alarm));
     }
 }

@@ -287,6 +287,12 @@ fn ready_body(replica: &Replica, code: u16) -> String {
     response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
+fn hold_alarms(replica: &Replica) -> Vec<String> {
+    let alarms = replica.node().alarms().into_iter();
+    let held = alarms.filter(|alarm| alarm.kind.name() == "readiness_held");
+    held.map(|alarm| alarm.problem).collect()
+}
+
 /// VER-6
 #[tokio::test]
 async fn a_replica_is_ready_only_in_run_and_without_a_hold() {
@@ -310,8 +316,10 @@ async fn a_replica_is_ready_only_in_run_and_without_a_hold() {
         assert_eq!(ready_body(&replica, 503), "not ready: migrating\nnot ready: warming up\n");
         drop(first);
         assert_eq!(ready_body(&replica, 503), "not ready: warming up\n");
+        assert_eq!(hold_alarms(&replica), ["the application is not ready: warming up"]);
         tokio::spawn(async { drop(second) }).await.unwrap();
         assert_eq!(ready_body(&replica, 200), "ready\n");
+        assert!(hold_alarms(&replica).is_empty());
         let _again = replica.hold_readiness("draining");
         assert_eq!(ready_body(&replica, 503), "not ready: draining\n");
         replica.stop();
@@ -331,6 +339,9 @@ async fn the_reasons_of_holds_are_bounded_and_stay_text() {
     let lines = Vec::from_iter(body.lines());
     assert_eq!(lines[1], r"not ready: a\nready\u{1b}[2J");
     assert_eq!(lines[2..], vec![format!("not ready: {}", "ä".repeat(200)); 6]);
+    let [alarm] = &hold_alarms(&replica)[..] else { panic!("{:?}", hold_alarms(&replica)) };
+    assert!(alarm.contains(lines[1].trim_start_matches("not ready: ")), "{alarm}");
+    assert!(alarm.ends_with("ä; and 94 more") && alarm.len() < 3_000, "{alarm}");
 }
 
 /// VER-1

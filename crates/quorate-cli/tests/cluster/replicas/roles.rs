@@ -27,6 +27,7 @@ pub(super) async fn scheduler() -> anyhow::Result<()> {
         metrics::set_global_recorder(metrics::NoopRecorder).unwrap();
     }
     let replica = Replica::from_env().await?;
+    let _hold = has_option("held").then(|| replica.hold_readiness("warming up"));
     let store = replica.store();
     if has_option("cache") {
         let _config = store.cache("config").await?;
@@ -278,6 +279,19 @@ fn a_replica_is_not_ready_while_its_roles_finish() {
     service.set_file("lingers", false);
     service.next("lead has saved");
     service.processes.take("a").succeeds();
+}
+
+/// ALM-23
+#[test]
+fn the_status_has_the_reason_of_a_hold() {
+    let mut service = Service::new();
+    service.start_scheduler(0, 1, "held");
+    service.check("bootstrap --node a", 0, "has bootstrapped");
+    service.next("lead works");
+    wait_until(|| service.probe("a", "/ready/member").contains(" 200 "));
+    let status = format!("status --endpoints {}", service.endpoints[0]);
+    service.check(&status, 1, "warming up");
+    service.check(&format!("{status} --json"), 1, r#""ready":false"#);
 }
 
 /// REC-77

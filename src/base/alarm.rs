@@ -7,6 +7,12 @@ use super::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use super::escaped::Escaped;
 use super::sync::Mutex;
 
+/// The maximum number of queues, roles or other objects that the alarms of one kind name.
+const MAX_NAMED: usize = 5;
+
+/// The maximum number of further objects that an alarm counts. Writes can wait meanwhile.
+const MAX_COUNTED: usize = 1_000;
+
 /// A condition that needs an operator: see [`Node::alarms`](crate::Node::alarms).
 ///
 /// The texts are for people, and can change in any release. Each is one line.
@@ -28,17 +34,64 @@ pub struct Alarm {
     pub problem: String,
     /// What to do about it.
     pub remedy: String,
+    /// Set if this alarm stands for several. The dashboard adds them to its count.
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    unlisted: Option<UnlistedAlarms>,
 }
 
-impl_encode!(struct Alarm { kind, problem, remedy });
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+struct UnlistedAlarms {
+    count: usize,
+    is_lower_bound: bool,
+}
+
+impl_encode!(struct Alarm { kind, problem, remedy; skip unlisted });
 
 impl Alarm {
     /// Creates an alarm, for an [`AlarmSource`]. Control characters in the texts become escapes.
     pub fn new(kind: AlarmKind, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
         let problem = Escaped(problem.into()).to_string();
         let remedy = Escaped(remedy.into()).to_string();
-        Self { kind, problem, remedy }
+        Self { kind, problem, remedy, unlisted: None }
     }
+
+    /// Returns the position in a list: by kind, and the count of further alarms last.
+    pub(crate) fn sort_key(&self) -> (AlarmKind, bool, &str) {
+        (self.kind, self.unlisted.is_some(), &self.problem)
+    }
+}
+
+/// Returns an alarm for each of the first `objects`, and one that counts the others.
+///
+/// `describe` must return alarms of one kind. `remedy` says where an operator finds the others.
+pub(crate) fn name_and_count<T>(
+    objects: impl Iterator<Item = T>,
+    describe: impl FnMut(T) -> Alarm,
+    remedy: &str,
+) -> Vec<Alarm> {
+    name_and_count_part(objects, false, describe, remedy)
+}
+
+/// Like [`name_and_count`], but the count is a lower bound if `objects` may lack some.
+pub(crate) fn name_and_count_part<T>(
+    mut objects: impl Iterator<Item = T>,
+    may_lack_some: bool,
+    describe: impl FnMut(T) -> Alarm,
+    remedy: &str,
+) -> Vec<Alarm> {
+    let mut alarms = Vec::from_iter(objects.by_ref().take(MAX_NAMED).map(describe));
+    let Some(kind) = alarms.get(MAX_NAMED - 1).map(|alarm| alarm.kind) else { return alarms };
+    let count = objects.take(MAX_COUNTED).count();
+    let is_lower_bound = may_lack_some || count == MAX_COUNTED;
+    if count == 0 {
+        return alarms;
+    }
+    let bound = if is_lower_bound { "at least " } else { "" };
+    let noun = if count == 1 { "alarm" } else { "alarms" };
+    let alarm = Alarm::new(kind, format!("{bound}{count} more {noun} of the kind {kind}"), remedy);
+    alarms.push(Alarm { unlisted: Some(UnlistedAlarms { count, is_lower_bound }), ..alarm });
+    alarms
 }
 
 /// Defines `AlarmKind` together with its list and its names, so that neither can miss a kind.
@@ -249,6 +302,14 @@ impl AlarmSources {
 mod tests {
     use super::*;
     use crate::base::codec::decode_all;
+
+    /// ALM-9
+    #[test]
+    fn the_count_of_further_alarms_has_a_bound() {
+        let describe = |_| Alarm::new(AlarmKind::DeadJobs, "problem", "remedy");
+        let alarms = name_and_count(0_u64.., describe, "remedy");
+        assert_eq!(alarms[MAX_NAMED].problem, "at least 1000 more alarms of the kind dead_jobs");
+    }
 
     #[test]
     fn the_kind_of_a_newer_release_is_decoded_as_unknown() {

@@ -46,17 +46,12 @@ impl PollRecords {
         self.0.lock().records.remove(&record.number);
     }
 
-    /// Returns up to `limit` alarms about the loops whose keys are readable.
-    pub(super) fn alarms(
-        &self,
-        now: Instant,
-        is_readable: impl Fn(&[u8]) -> bool,
-        limit: usize,
-    ) -> Vec<Alarm> {
+    /// Returns the alarms about the loops whose keys are readable.
+    pub(super) fn alarms(&self, now: Instant, is_readable: impl Fn(&[u8]) -> bool) -> Vec<Alarm> {
         let all = self.0.lock();
         let overdue = all.records.values().filter(|record| record.is_overdue(now));
         let readable = overdue.filter(|record| is_readable(&record.directory));
-        readable.take(limit).map(|record| record.alarm()).collect()
+        readable.map(|record| record.alarm()).collect()
     }
 }
 

@@ -38,18 +38,13 @@ impl ReplacedSchedules {
         schedule
     }
 
-    /// Returns up to `limit` alarms about the schedules whose records are readable.
-    pub fn alarms(
-        &self,
-        now: Instant,
-        is_readable: impl Fn(&[u8]) -> bool,
-        limit: usize,
-    ) -> Vec<Alarm> {
+    /// Returns the alarms about the schedules whose records are readable.
+    pub fn alarms(&self, now: Instant, is_readable: impl Fn(&[u8]) -> bool) -> Vec<Alarm> {
         let all = self.0.lock();
         let lasting = all.iter().filter_map(Weak::upgrade).filter(|schedule| {
             now.since(schedule.since) >= DEPLOYMENT_TIME && is_readable(&schedule.key)
         });
-        lasting.take(limit).map(|schedule| schedule.alarm()).collect()
+        lasting.map(|schedule| schedule.alarm()).collect()
     }
 }
 

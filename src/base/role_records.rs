@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::alarm::{Alarm, AlarmKind};
+use super::alarm::{Alarm, AlarmKind, name_and_count};
 use super::label_value::label_value;
 use super::lock_record::LockRecord;
 use super::poll_records::PollRecords;
@@ -27,9 +27,6 @@ const ALARM_AGE: Duration = Duration::from_secs(300);
 
 /// This many recent failures raise an alarm.
 const ALARM_FAILURES: usize = 3;
-
-/// The maximum number of roles that the alarms of one kind name.
-const MAX_ALARMS: usize = 5;
 
 /// The records of all roles of a node or a client.
 #[derive(Default)]
@@ -101,9 +98,12 @@ impl RoleRecords {
         records.retain(|record| is_readable(&record.directory));
         let failing = records.iter().filter_map(|record| record.failure_alarm(now));
         let stalled = records.iter().filter_map(|record| record.stall_alarm(now));
-        let replaced = self.replaced_schedules.alarms(now, &is_readable, MAX_ALARMS);
-        let stalled = stalled.chain(self.polls.alarms(now, is_readable, MAX_ALARMS));
-        failing.take(MAX_ALARMS).chain(stalled.take(MAX_ALARMS)).chain(replaced).collect()
+        let replaced = self.replaced_schedules.alarms(now, &is_readable);
+        let stalled = stalled.chain(self.polls.alarms(now, is_readable));
+        let remedy = "the log of this process names them";
+        let lists =
+            [Vec::from_iter(failing), Vec::from_iter(stalled), replaced].map(Vec::into_iter);
+        lists.into_iter().flat_map(|alarms| name_and_count(alarms, |alarm| alarm, remedy)).collect()
     }
 }
 

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use super::alarm::{Alarm, AlarmKind};
+use super::alarm::{Alarm, AlarmKind, name_and_count_part};
 use super::ids::Revision;
 use super::label_value::label_value;
 use super::role_records::shorten;
 use super::sync::Mutex;
 
-/// The maximum number of records that the alarms name.
-const MAX_ALARMS: usize = 5;
+/// How many undecodable records an index reports. The alarms name fewer, and show the next ones
+/// when these are repaired.
+pub const MAX_REPORTED_RECORDS: usize = 64;
 
 /// Each report counts for as long as its index holds it.
 #[derive(Default)]
@@ -33,16 +34,18 @@ impl UndecodableRecords {
         report
     }
 
-    /// Returns the alarms about the first records that `is_shown` accepts.
+    /// Returns the alarms about the records that `is_shown` accepts.
     pub fn alarms(&self, is_shown: impl Fn(&UndecodableRecord) -> bool) -> Vec<Alarm> {
         let reports: Vec<Arc<_>> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         // The indexes of one cache report the same records.
         let mut keys = BTreeSet::new();
         for report in &reports {
             let shown = report.iter().filter(|record| is_shown(record));
-            keys.extend(shown.take(MAX_ALARMS).map(|record| record.key.as_slice()));
+            keys.extend(shown.map(|record| record.key.as_slice()));
         }
-        keys.into_iter().take(MAX_ALARMS).map(alarm).collect()
+        let is_full = reports.iter().any(|report| report.len() == MAX_REPORTED_RECORDS);
+        let remedy = "they appear here when these records are repaired";
+        name_and_count_part(keys.into_iter(), is_full, alarm, remedy)
     }
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::driver::{Driver, ScheduleStall, shown_name};
 use super::shared::NodeShared;
-use crate::base::alarm::{Alarm, AlarmKind};
+use crate::base::alarm::{Alarm, AlarmKind, name_and_count, name_and_count_part};
 use crate::base::cli_arguments::cli_arguments;
 use crate::base::ids::NodeId;
 use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay, STALL_REMEDY};
@@ -27,8 +27,8 @@ use crate::state_machine::reserved::ReservedKey;
 /// How long the alarm about a slow call, a missing confirmation or a stall stays raised.
 const EVENT_AGE: Duration = Duration::from_secs(60);
 
-/// The maximum number of queues or schedules that the alarms of one kind name.
-const MAX_OBJECTS: usize = 5;
+/// The maximum number of queues without progress that the alarms examine. Writes wait meanwhile.
+const MAX_IDLE_QUEUES: usize = 1_000;
 
 /// With fewer zones, no placement of the voters survives the loss of each zone.
 const MIN_ZONES: usize = 3;
@@ -47,41 +47,16 @@ pub(super) struct AlarmInput {
     stuck_members: Vec<String>,
     short_history: Option<HistoryLimit>,
     last_slow_call: Option<(Instant, StageTimes)>,
-    /// The keys of schedules whose cursors are in the future.
-    schedules_ahead: Vec<Bytes>,
-    /// The keys of schedules that make no jobs.
-    stalled_schedules: Vec<(Bytes, ScheduleStall)>,
-    /// The directories of queues, with the numbers of their dead jobs.
-    dead_jobs: Vec<(Bytes, u64)>,
-    /// The directories of queues that no worker serves, with the numbers of their jobs.
-    unclaimed_jobs: Vec<(Bytes, QueueCounts)>,
-    /// The names of clients whose leases are near their limit, with the percentage in use.
-    large_owners: Vec<(Bytes, usize)>,
+    object_alarms: Vec<Alarm>,
     /// This node's setting for the number of voters, if the autopilot moves the votes.
     wanted_voters: Option<usize>,
     role_alarms: Vec<Alarm>,
-    record_alarms: Vec<Alarm>,
 }
 
 impl AlarmInput {
     /// Leaves out the queues, schedules and roles that are not `readable`.
     pub(super) fn new(node: &NodeShared, driver: &Driver, readable: &RangeSet) -> Self {
         let core = &driver.core;
-        let ahead = core.machine().mvcc().schedules_ahead(node.wall_clock.now());
-        let ahead = ahead.filter(|key| readable.contains(key));
-        let jobs = core.machine().jobs();
-        let with_counts = |queue: &Bytes| (queue.clone(), jobs.counts(queue));
-        let dead = jobs.queues_with_dead_jobs(readable).map(with_counts);
-        let dead = dead.map(|(queue, counts)| (queue, counts.of(JobState::Dead)));
-        let unclaimed = jobs.unclaimed_queues(readable).map(with_counts);
-        // The name of a client belongs to no range, so only a caller that reads everything sees it.
-        let owners = core.machine().leases().large_owners().take_while(|_| readable.is_all());
-        // An index notices a repair only in its next look-up, which may never come.
-        let record_alarms = node.roles.undecodable_records.alarms(|record| {
-            let stored = || core.machine().mvcc().view().get(&record.key);
-            readable.contains(&record.key)
-                && stored().is_some_and(|kv| kv.mod_revision() == record.mod_revision)
-        });
         Self {
             members: core.member_list(),
             lagging_voters: core.lagging_voters(),
@@ -95,14 +70,9 @@ impl AlarmInput {
             stuck_members: core.stuck_members(),
             short_history: core.short_history(),
             last_slow_call: driver.last_slow_call(),
-            schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
-            stalled_schedules: driver.stalled_schedules(readable, MAX_OBJECTS),
-            dead_jobs: dead.take(MAX_OBJECTS).collect(),
-            unclaimed_jobs: unclaimed.take(MAX_OBJECTS).collect(),
-            large_owners: owners.take(MAX_OBJECTS).collect(),
+            object_alarms: object_alarms(node, driver, readable),
             wanted_voters: core.wanted_voters(),
             role_alarms: node.roles.alarms(node.clock.now(), |key| readable.contains(key)),
-            record_alarms,
         }
     }
 
@@ -123,8 +93,8 @@ impl AlarmInput {
         alarms.extend(self.short_history.map(short_history_alarm));
         alarms.extend(self.past_stall_alarm(now));
         alarms.extend(self.voters_alarm());
-        alarms.extend(self.object_alarms());
-        alarms.sort_by(|a, b| (a.kind, &a.problem).cmp(&(b.kind, &b.problem)));
+        alarms.extend(self.role_alarms.iter().chain(&self.object_alarms).cloned());
+        alarms.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
         // Two ports can report the same certificate.
         alarms.dedup();
         alarms
@@ -262,44 +232,80 @@ impl AlarmInput {
             Alarm::new(AlarmKind::TooFewVoters, problem, remedy)
         })
     }
+}
 
-    /// Returns the alarms about roles, records, clients, schedules and queues.
-    fn object_alarms(&self) -> Vec<Alarm> {
-        let mut alarms = [&self.role_alarms[..], &self.record_alarms].concat();
-        for (owner, percent) in &self.large_owners {
-            let problem = format!(
-                "the leases of the client \"{}\" take {percent} % of the limit for its keys with \
-                 a TTL ({MAX_IMPLICIT_OWNER_BYTES} bytes)",
-                owner.escape_ascii()
-            );
-            let remedy =
-                "attach many keys to one lease, shorten their TTL, or use more client names";
-            alarms.push(Alarm::new(AlarmKind::ClientLeases, problem, remedy));
-        }
-        for key in &self.schedules_ahead {
-            let name = shown_name(key);
-            let problem = format!("the schedule {name:?} has its cursor in the future");
-            let remedy = format!(
-                "it enqueues no job until then: correct the clocks of the runners and of this \
-                 member, and run `quorate schedules reset {}`",
-                arguments_for(key)
-            );
-            alarms.push(Alarm::new(AlarmKind::ScheduleAhead, problem, remedy));
-        }
-        alarms.extend(self.stalled_schedules.iter().map(|(key, stall)| schedule_alarm(key, stall)));
-        alarms.extend(
-            self.unclaimed_jobs.iter().map(|(queue, counts)| idle_queue_alarm(queue, counts)),
-        );
-        for (queue, jobs) in &self.dead_jobs {
-            let problem = format!("the queue {:?} has dead jobs: {jobs}", shown_name(queue));
-            let remedy = format!(
-                "read their errors with `quorate queues list {}`, and retry or cancel them",
-                arguments_for(queue)
-            );
-            alarms.push(Alarm::new(AlarmKind::DeadJobs, problem, remedy));
-        }
-        alarms
+/// Returns the alarms about the records, clients, schedules and queues that are `readable`.
+fn object_alarms(node: &NodeShared, driver: &Driver, readable: &RangeSet) -> Vec<Alarm> {
+    let machine = driver.core.machine();
+    // An index notices a repair only in its next look-up, which may never come.
+    let mut alarms = node.roles.undecodable_records.alarms(|record| {
+        let stored = || machine.mvcc().view().get(&record.key);
+        readable.contains(&record.key)
+            && stored().is_some_and(|kv| kv.mod_revision() == record.mod_revision)
+    });
+
+    // The name of a client belongs to no range, so only a caller that reads everything sees it.
+    let owners = machine.leases().large_owners().take_while(|_| readable.is_all());
+    let remedy = "they appear here when these clients have fewer leases";
+    alarms.extend(name_and_count(owners, large_owner_alarm, remedy));
+
+    let remedy = "list all schedules with `quorate schedules`";
+    let ahead = machine.mvcc().schedules_ahead(node.wall_clock.now());
+    let ahead = ahead.filter(|key| readable.contains(key));
+    alarms.extend(name_and_count(ahead, schedule_ahead_alarm, remedy));
+    let stalled = driver.stalled_schedules(readable);
+    alarms.extend(name_and_count(stalled, |(key, stall)| schedule_alarm(key, stall), remedy));
+
+    let remedy = "list all queues with `quorate queues`";
+    let jobs = machine.jobs();
+    let dead = jobs.queues_with_dead_jobs(readable);
+    let describe = |queue: &Bytes| dead_jobs_alarm(queue, &jobs.counts(queue));
+    alarms.extend(name_and_count(dead, describe, remedy));
+    // Queues with and without claims have different kinds, and neither may displace the other.
+    let examined = Vec::from_iter(jobs.unclaimed_queues(readable).take(MAX_IDLE_QUEUES));
+    for has_claims in [false, true] {
+        let idle = examined.iter().copied();
+        let idle =
+            idle.filter(|queue| (jobs.counts(queue).of(JobState::Claimed) > 0) == has_claims);
+        let describe = |queue: &Bytes| idle_queue_alarm(queue, &jobs.counts(queue));
+        alarms.extend(name_and_count_part(
+            idle,
+            examined.len() == MAX_IDLE_QUEUES,
+            describe,
+            remedy,
+        ));
     }
+    alarms
+}
+
+fn large_owner_alarm((owner, percent): (Bytes, usize)) -> Alarm {
+    let problem = format!(
+        "the leases of the client \"{}\" take {percent} % of the limit for its keys with a TTL \
+         ({MAX_IMPLICIT_OWNER_BYTES} bytes)",
+        owner.escape_ascii()
+    );
+    let remedy = "attach many keys to one lease, shorten their TTL, or use more client names";
+    Alarm::new(AlarmKind::ClientLeases, problem, remedy)
+}
+
+fn schedule_ahead_alarm(key: &Bytes) -> Alarm {
+    let problem = format!("the schedule {:?} has its cursor in the future", shown_name(key));
+    let remedy = format!(
+        "it enqueues no job until then: correct the clocks of the runners and of this member, and \
+         run `quorate schedules reset {}`",
+        arguments_for(key)
+    );
+    Alarm::new(AlarmKind::ScheduleAhead, problem, remedy)
+}
+
+fn dead_jobs_alarm(queue: &Bytes, counts: &QueueCounts) -> Alarm {
+    let jobs = counts.of(JobState::Dead);
+    let problem = format!("the queue {:?} has dead jobs: {jobs}", shown_name(queue));
+    let remedy = format!(
+        "read their errors with `quorate queues list {}`, and retry or cancel them",
+        arguments_for(queue)
+    );
+    Alarm::new(AlarmKind::DeadJobs, problem, remedy)
 }
 
 /// Returns an alarm if members do not catch up with the entries that fit into the `budget`.

@@ -352,8 +352,9 @@ impl Node {
 
     /// Returns what needs the attention of an operator, the most urgent first. It needs no quorum.
     ///
-    /// The metrics, the dashboard and the CLI `quorate` show this list. It names at most five
-    /// queues and five schedules. A node can be ready although it has alarms.
+    /// The metrics, the dashboard and the CLI `quorate` show this list. The alarms of one kind
+    /// name at most five queues, schedules or roles, and a sixth counts the others. A node can be
+    /// ready although it has alarms.
     #[doc(alias = "AlarmList")]
     pub fn alarms(&self) -> Vec<Alarm> {
         self.shared.alarms()

@@ -403,6 +403,23 @@ fn dead_jobs_are_an_alarm_until_the_last_one_is_gone() -> Result<()> {
 
 /// ALM-9
 #[test]
+fn the_last_alarm_of_a_kind_counts_the_queues_that_are_not_named() -> Result<()> {
+    let cluster = open(1);
+    let store = cluster.store_at(0);
+    let session = store.session(TIMEOUT).wait()?;
+    for count in 1..=9 {
+        let queue = store.queue(format!("q{count}"));
+        queue.enqueue("").wait()?;
+        queue.claim().session(&session).wait()?.reject("failed").wait()?;
+        assert_eq!(problems(&cluster, 0, AlarmKind::DeadJobs).len(), count.min(6));
+    }
+    let found = problems(&cluster, 0, AlarmKind::DeadJobs);
+    assert_eq!(found[5], "4 more alarms of the kind dead_jobs");
+    Ok(())
+}
+
+/// ALM-9
+#[test]
 fn each_tenant_sees_its_own_alarms_and_no_others() -> Result<()> {
     let cluster = open_with(1, |_, config| config.slow_call_threshold(TIMEOUT));
     let session = cluster.store_at(0).session(TIMEOUT).wait()?;
@@ -437,7 +454,8 @@ fn a_cursor_in_the_future_is_an_alarm_wherever_its_record_is() -> Result<()> {
     for name in names {
         ahead_by(DAY).declare(daily(name)).wait()?;
     }
-    assert_eq!(problems(&cluster, 0, AlarmKind::ScheduleAhead).len(), 5);
+    let found = problems(&cluster, 0, AlarmKind::ScheduleAhead);
+    assert_eq!(found[5..], ["1 more alarm of the kind schedule_ahead"]);
     for name in &names[1..] {
         store().schedules().delete(*name).wait()?;
     }

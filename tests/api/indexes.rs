@@ -171,10 +171,10 @@ async fn an_alarm_names_an_undecodable_record_until_it_changes() -> anyhow::Resu
         store.put(format!("{key:02}"), NEWER_TASK).await?;
     }
     assert!(by_worker.count("ada").is_err());
-    assert_eq!(alarms().len(), 5);
+    assert_eq!(alarms()[5..], ["at least 59 more alarms of the kind undecodable_record"]);
     drop(by_worker);
     assert_eq!(alarms().len(), 0);
-    assert_eq!((by_length.count(&3)?, alarms().len()), (1, 5));
+    assert_eq!((by_length.count(&3)?, alarms().len()), (1, 6));
     drop(by_length);
     assert_eq!(alarms(), [""; 0]);
     Ok(())

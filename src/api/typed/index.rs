@@ -19,16 +19,12 @@ use crate::base::application_code::contain_panic;
 use crate::base::escaped::Escaped;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
-use crate::base::undecodable_records::UndecodableRecord;
+use crate::base::undecodable_records::{MAX_REPORTED_RECORDS, UndecodableRecord};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValue;
 
 /// The number of records that a new index takes before it lets other tasks run.
 const STEP_RECORDS: usize = 512;
-
-/// How many undecodable records an index reports. The alarms name fewer, and show the next ones
-/// when these are repaired.
-const MAX_REPORTED_RECORDS: usize = 64;
 
 /// Finds the records of a [`TypedCache`] by terms of the type `K`, such as their owners.
 ///

@@ -225,14 +225,12 @@ impl Driver {
         self.job_reports.sampler.take(&self.core)
     }
 
-    /// Returns the keys of up to `limit` readable schedules that make no jobs, with the causes.
-    pub(in crate::node) fn stalled_schedules(
-        &self,
-        readable: &RangeSet,
-        limit: usize,
-    ) -> Vec<(Bytes, ScheduleStall)> {
-        let stalled = self.schedule_reports.stalled(readable).take(limit);
-        stalled.map(|(key, stall)| (key.clone(), stall.clone())).collect()
+    /// Returns the keys of the readable schedules that make no jobs, with the causes.
+    pub(in crate::node) fn stalled_schedules<'a>(
+        &'a self,
+        readable: &'a RangeSet,
+    ) -> impl Iterator<Item = (&'a Bytes, &'a ScheduleStall)> {
+        self.schedule_reports.stalled(readable)
     }
 
     /// Returns when the last slow request ended, and how long it waited in each stage.

@@ -14,13 +14,14 @@
 //! ```
 
 // `live/` talks to a running node. `stopped/` reads the files of a stopped member or a backup, and
-// is public as `quorate::inspect`. Both use the queries in `view.rs`.
+// is public as `quorate::inspect`. Both use the queries in `view.rs` and `locks.rs`.
 pub(crate) mod live;
+mod locks;
 pub(crate) mod stopped;
 pub(crate) mod view;
 
 pub use self::live::{
-    Admin, ClientSummary, ClientVersion, ContenderSummary, GroupMemberSummary, GroupSummary,
-    LockSummary, MemberSummary, Monitor, NodeSummary, Overview, OverviewList, QueueSummary,
-    ScheduleSummary, ShardsSummary, WorkerSummary,
+    Admin, ClientSummary, ClientVersion, ConnectionVersion, ContenderSummary, GroupMemberSummary,
+    GroupSummary, LockSummary, MemberSummary, Monitor, NodeSummary, Overview, OverviewList,
+    QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
 };

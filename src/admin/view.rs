@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::stopped::{HoldTime, LockEntry, PrefixUsage, StoredKey};
+use super::locks::{LockSource, list_locks};
+use super::stopped::{LockEntry, PrefixUsage, StoredKey};
 use crate::api::Store;
 use crate::base::codec::impl_encode;
 use crate::base::ids::Revision;
-use crate::coordination::{Contender, is_entry_of_any_wait_queue, list_contenders};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{
     KeyRange, KeyValue, MvccReader, PinnedHistory, RangeSet, ReadPattern, Record, RevisionPin,
@@ -64,9 +63,6 @@ impl_encode!(enum StateRow {
     1: Key(key), 2: Version(version), 3: Lost(error), 4: Lock(entry), 5: Usage(usage)
 });
 
-/// A callback that calls [`describe_owners`] with the state machine.
-pub(super) type DescribeOwners<'a> = &'a dyn Fn(&mut [LockEntry]);
-
 /// The estimated memory overhead of one result row, in addition to its key and its value.
 pub(super) const ROW_BYTES: usize = 200;
 
@@ -108,7 +104,7 @@ impl StateView {
     pub(super) fn query(
         &self,
         query: &StateQuery,
-        describe: DescribeOwners<'_>,
+        locks: &dyn LockSource,
         visit: &mut dyn FnMut(StateRow) -> ControlFlow<()>,
     ) -> Result<()> {
         let rows: Box<dyn Iterator<Item = Result<StateRow>>> = match query {
@@ -123,7 +119,7 @@ impl StateView {
                 version => version.map(StateRow::Version),
             })),
             StateQuery::Locks => {
-                Box::new(self.locks(describe)?.into_iter().map(StateRow::Lock).map(Ok))
+                Box::new(self.locks(locks)?.into_iter().map(StateRow::Lock).map(Ok))
             }
             StateQuery::Usage(range, depth) => {
                 Box::new(self.usage(range, *depth)?.into_iter().map(StateRow::Usage).map(Ok))
@@ -181,33 +177,20 @@ impl StateView {
         self.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)))
     }
 
-    pub(super) fn locks(&self, describe: DescribeOwners<'_>) -> Result<Vec<LockEntry>> {
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        for range in self.readable.ranges() {
-            for kv in self.live(range, None)? {
-                let kv = kv?;
-                if !is_contender(&kv) {
-                    continue;
-                }
-                self.add_row(&mut bytes, kv.record().size(), "list the contenders of one lock")?;
-                entries.push(kv);
-            }
+    pub(super) fn locks(&self, source: &dyn LockSource) -> Result<Vec<LockEntry>> {
+        let found = source.find_contenders(&self.readable, self.max_bytes)?;
+        let entries = found.read()?;
+        let value_bytes: usize = entries.iter().map(KeyValue::value_len).sum();
+        if found.is_cut || found.bytes + value_bytes > self.max_bytes {
+            return Err(self.too_large("list the contenders of one lock"));
         }
-        Ok(list_locks(self.load_values(entries)?, describe))
+        Ok(list_locks(self.load_values(entries)?, source))
     }
 
-    /// Adds a row of `size` bytes to `sum`. Fails if the sum then exceeds `max_bytes`.
-    fn add_row(&self, sum: &mut usize, size: usize, remedy: &str) -> Result<()> {
-        *sum += size + ROW_BYTES;
-        if *sum > self.max_bytes {
-            let text = format!(
-                "the result has more than {} bytes: {remedy}, or query a backup",
-                self.max_bytes
-            );
-            return Err(Error::new(ErrorKind::TooLarge, text));
-        }
-        Ok(())
+    fn too_large(&self, remedy: &str) -> Error {
+        let limit = self.max_bytes;
+        let text = format!("the result has more than {limit} bytes: {remedy}, or query a backup");
+        Error::new(ErrorKind::TooLarge, text)
     }
 
     fn usage(&self, range: &KeyRange, depth: usize) -> Result<Vec<PrefixUsage>> {
@@ -220,7 +203,10 @@ impl StateView {
         for record in self.history.records().filter(|record| range.contains(record.key())) {
             let usage = by_prefix.entry(&record.key()[..prefix_len(record.key())]).or_default();
             if usage.versions == 0 {
-                self.add_row(&mut bytes, 0, "use a smaller depth or range")?;
+                bytes += ROW_BYTES;
+                if bytes > self.max_bytes {
+                    return Err(self.too_large("use a smaller depth or range"));
+                }
             }
             usage.versions += 1;
             usage.history_bytes += record.size() as u64;
@@ -311,61 +297,11 @@ fn read_repaired(store: &Store, stub: &Record, compacted: Revision) -> Result<Op
     Ok(found.and_then(|kv| stub.with_value(kv.record().as_bytes())))
 }
 
-/// Converts the keys of [contenders](is_contender) to entries that describe their owners.
-///
-/// The caller must already have loaded or stripped the values of `entries`.
-pub(super) fn list_locks(entries: Vec<KeyValue>, describe: DescribeOwners<'_>) -> Vec<LockEntry> {
-    let mut listed = Vec::new();
-    list_contenders(entries, &mut |name, kind, is_holder, contender| {
-        let name = name.clone();
-        listed.push(LockEntry { name, kind, is_holder, contender, address: None, held: None });
-    });
-    describe(&mut listed);
-    listed
-}
-
-/// Adds the names, addresses and hold times. `clock_ms` is the lease clock of a running node.
-pub(super) fn describe_owners(
-    machine: &StateMachine,
-    clock_ms: Option<u64>,
-    entries: &mut [LockEntry],
-) {
-    for LockEntry { is_holder, contender, address, held, .. } in entries {
-        *address = describe_owner(machine, contender);
-        let queues = machine.leases().wait_queues();
-        let start = queues.start_of(&contender.key).filter(|_| *is_holder);
-        *held = start.zip(clock_ms).map(|(start, now_ms)| HoldTime {
-            duration: Duration::from_millis(now_ms.saturating_sub(start.clock_ms)),
-            is_lower_bound: queues.has_clock_gap_since(start),
-        });
-    }
-}
-
-/// Adds the name of the member or the client to `contender`, and returns its address.
-pub(super) fn describe_owner(machine: &StateMachine, contender: &mut Contender) -> Option<String> {
-    let text =
-        |bytes: &[u8]| (!bytes.is_empty()).then(|| String::from_utf8_lossy(bytes).into_owned());
-    let lease = machine.leases().get(contender.lease);
-    contender.client = lease.and_then(|lease| text(&lease.owner));
-    // A client can put the id of any member into its key.
-    let member = contender.member.filter(|_| contender.client.is_none());
-    let member = member.and_then(|id| machine.members().get(id));
-    contender.member_name = member.map(|member| member.name.clone());
-    let client_address = lease.and_then(|lease| text(&lease.address));
-    client_address.or_else(|| text(member?.address.as_bytes()))
-}
-
-/// Returns whether a key holds or waits for a lock, a semaphore or a leadership.
-pub(super) fn is_contender(kv: &KeyValue) -> bool {
-    kv.lease().is_some() && is_entry_of_any_wait_queue(kv)
-}
-
 /// Returns the results of a query in a state machine without files.
 #[cfg(any(test, feature = "internals"))]
 pub fn query_state(machine: &StateMachine, query: &StateQuery) -> Result<Vec<StateRow>> {
     let mut rows = Vec::new();
-    let describe = |entries: &mut [LockEntry]| describe_owners(machine, None, entries);
-    StateView::new(machine)?.query(query, &describe, &mut |row| {
+    StateView::new(machine)?.query(query, machine, &mut |row| {
         rows.push(row);
         ControlFlow::Continue(())
     })?;

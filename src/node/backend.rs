@@ -204,4 +204,16 @@ impl LocalData for NodeShared {
         let look_up = |leases| self.with_core(|core| core.machine().leases().clients_of(leases));
         leases.chunks(MAX_NAMED_LEASES).flat_map(look_up).collect()
     }
+
+    fn stated_version(&self, name: &[u8], leases: &[LeaseId]) -> Option<String> {
+        let look_up = |core: &Core, leases: &[LeaseId]| {
+            let stored = core.machine().leases();
+            leases.iter().find_map(|id| {
+                stored.get(*id).filter(|lease| lease.owner == name)?.stated_version()
+            })
+        };
+        let mut chunks = leases.chunks(MAX_NAMED_LEASES);
+        let version = chunks.find_map(|leases| self.with_core(|core| look_up(core, leases)))?;
+        Some(version.to_string())
+    }
 }

@@ -91,6 +91,10 @@ impl NodeRef {
         }
     }
 
+    pub(crate) fn wall_time_ms(&self) -> u64 {
+        self.0.wall_clock.now()
+    }
+
     pub(crate) fn cluster_token(&self) -> &str {
         &self.0.cluster_token
     }

@@ -219,6 +219,13 @@ pub trait LocalData {
     /// Maps each of `leases` to the name of the client that granted it. Omits leases without a
     /// client.
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String>;
+
+    /// Returns the version that the client `name` states with one of `leases`.
+    ///
+    /// Only operators see the result, so a backend that has no operators need not look.
+    fn stated_version(&self, _name: &[u8], _leases: &[LeaseId]) -> Option<String> {
+        None
+    }
 }
 
 /// The sender of a response. If it is dropped unused, the call fails with `Closed`.

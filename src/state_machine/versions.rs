@@ -61,7 +61,7 @@ impl Member {
 
 impl Lease {
     /// Returns the version that a client states with this lease, if that is its purpose.
-    pub(super) fn stated_version(&self) -> Option<ApplicationVersion> {
+    pub fn stated_version(&self) -> Option<ApplicationVersion> {
         let text = self.scope.strip_prefix(RESERVED_MARKER)?.strip_prefix(SCOPE_KIND)?;
         let is_valid = !self.owner.is_empty() && self.ttl <= MAX_TTL_MS;
         ApplicationVersion::from_stored(text).filter(|_| is_valid)

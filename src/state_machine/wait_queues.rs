@@ -12,6 +12,7 @@
 use std::borrow::Cow;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 
@@ -21,7 +22,7 @@ use super::holder_keys::is_entry_name;
 use super::reserved::{ReservedKind, ReservedParts};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
-use crate::mvcc::KeyValue;
+use crate::mvcc::{KeyRange, KeyValue, RangeSet};
 
 /// The letter before the priority, in the suffix of a candidate's key.
 pub const PRIORITY_MARKER: char = 'p';
@@ -33,6 +34,9 @@ pub struct WaitQueues {
     now: HoldStart,
     /// The queues that have entries, by their directories.
     queues: BTreeMap<Bytes, IndexedQueue>,
+    /// The directories of the elections and of the shared queues. A listing begins with them, so
+    /// that no number of uncontended locks displaces them.
+    prominent: BTreeSet<Bytes>,
     /// The serial number of the latest command that may need several steps. It identifies the
     /// holders that an unfinished command has admitted.
     command_serial: u64,
@@ -68,6 +72,13 @@ pub struct QueueSummary {
     pub first_holders: Vec<Bytes>,
     pub holders: usize,
     pub waiters: usize,
+}
+
+/// A wait queue in a [listing](WaitQueues::list).
+#[derive(Debug)]
+pub struct ListedQueue<'a> {
+    pub directory: &'a Bytes,
+    queue: &'a IndexedQueue,
 }
 
 /// What has happened to the entry with a key.
@@ -186,11 +197,17 @@ impl WaitQueues {
         let holder = self.new_holder(token);
         let admitted = match self.queues.entry(queue_directory(&key)) {
             Entry::Vacant(vacant) => {
+                if ReservedKind::Election.split(&key).is_some() {
+                    self.prominent.insert(vacant.key().clone());
+                }
                 vacant.insert(IndexedQueue::Single(key.clone(), holder));
                 self.note_change(EntryChange::Admitted(key));
                 return;
             }
             Entry::Occupied(occupied) => {
+                if matches!(occupied.get(), IndexedQueue::Single(..)) {
+                    self.prominent.insert(occupied.key().clone());
+                }
                 let queue = occupied.into_mut().make_shared();
                 queue.insert(key, IndexedEntry { hold: None, ..holder });
                 queue.admit_waiters(holder)
@@ -213,6 +230,7 @@ impl WaitQueues {
             }
             _ => {
                 self.queues.remove(directory);
+                self.prominent.remove(directory);
                 Vec::new()
             }
         };
@@ -239,6 +257,17 @@ impl WaitQueues {
     pub fn start_of(&self, key: &[u8]) -> Option<HoldStart> {
         let (_, entry) = self.queue_of(key)?.get(key)?;
         entry.hold
+    }
+
+    /// Returns the queues whose keys are all readable, the elections and the contended ones first.
+    pub fn list(&self, readable: &RangeSet) -> impl Iterator<Item = ListedQueue<'_>> {
+        let intervals = || readable.ranges().filter(|range| range.single().is_none());
+        let first = intervals().flat_map(|range| self.prominent.range::<[u8], _>(bounds(&range)));
+        let first = first.map(|directory| (directory, &self.queues[directory]));
+        let all = intervals().flat_map(|range| self.queues.range::<[u8], _>(bounds(&range)));
+        let others = all.filter(|(directory, _)| !self.prominent.contains(*directory));
+        let queues = first.chain(others).filter(|(directory, _)| is_readable(readable, directory));
+        queues.map(|(directory, queue)| ListedQueue { directory, queue })
     }
 
     fn queue_of(&self, key: &[u8]) -> Option<&IndexedQueue> {
@@ -276,6 +305,23 @@ impl WaitQueues {
     fn keys(&self) -> Vec<Bytes> {
         let keys = |queue: &IndexedQueue| Vec::from_iter(queue.as_shared().entries.keys().cloned());
         self.queues.values().flat_map(keys).collect()
+    }
+}
+
+impl ListedQueue<'_> {
+    pub fn entry_count(&self) -> usize {
+        match self.queue {
+            IndexedQueue::Single(..) => 1,
+            IndexedQueue::Shared(queue) => queue.entries.len(),
+        }
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let (single, shared) = match self.queue {
+            IndexedQueue::Single(key, _) => (Some(key), None),
+            IndexedQueue::Shared(queue) => (None, Some(queue.entries.keys())),
+        };
+        single.into_iter().chain(shared.into_iter().flatten())
     }
 }
 
@@ -387,6 +433,16 @@ impl StateMachine {
         self.state.leases.wait_queues.turn(query, self.unfinished.is_some())
     }
 
+    /// Returns the readable entries that the unfinished command has removed from the index. They
+    /// are still live at the published revision.
+    pub fn leaving_entries(&self, readable: &RangeSet) -> impl Iterator<Item = &KeyValue> {
+        let detached = self.unfinished.iter().flat_map(|command| &command.detached);
+        detached.filter(|kv| {
+            WaitQueues::tracks(kv.key(), kv.lease_or_zero())
+                && is_readable(readable, &kv.key()[..directory_len(kv.key())])
+        })
+    }
+
     /// Describes the wait queue in `directory`, with up to `max_holders` of its holders.
     pub fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {
         let queue = self.state.leases.wait_queues.queues.get(directory);
@@ -482,6 +538,14 @@ pub fn entry_priority(key: &[u8]) -> Option<u32> {
 fn entry_permits(key: &[u8]) -> Option<u64> {
     ReservedKind::Semaphore.split(key)?;
     entry_suffix(key)?.parse().ok().filter(|permits| *permits > 0)
+}
+
+fn is_readable(readable: &RangeSet, directory: &[u8]) -> bool {
+    readable.is_all() || readable.covers(&KeyRange::prefix(directory))
+}
+
+fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    (Included(range.start()), range.end().map_or(Unbounded, Excluded))
 }
 
 fn last_segment(key: &[u8]) -> &[u8] {
@@ -592,7 +656,7 @@ mod tests {
             for key in keys {
                 queues.remove(&key);
             }
-            assert!(queues.queues.is_empty());
+            assert!(queues.queues.is_empty() && queues.prominent.is_empty());
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::io::{self, Read};
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate::admin::{Admin, ClientSummary, OverviewList};
@@ -14,6 +15,7 @@ use quorate::{
     Access, Config, ErrorKind, KeyRange, LeaseId, LocalNetwork, Node, Op, Result, Store,
     WriteOutcome,
 };
+use serde_json::json;
 use tracing::Level;
 
 use super::cluster::{ClusterChecks, TIMEOUT, open_with};
@@ -417,36 +419,137 @@ fn one_list_equals_that_of_the_whole_overview() -> Result<()> {
     Ok(())
 }
 
+/// ALM-27
 #[test]
-fn the_overview_of_many_keys_skips_most_and_says_so() -> Result<()> {
+fn ordinary_keys_hide_nothing_from_the_overview() -> Result<()> {
     let (_dir, node) = bootstrapped_node();
     let store = node.store();
-    let fill = |prefix: &str| {
+    for prefix in ["data/", "without a directory "] {
         let puts = |first| (first..first + 100).map(|key| Op::put(format!("{prefix}{key:06}"), ""));
         for at in 0..600 {
             store.txn().then(Vec::from_iter(puts(at * 100))).wait()?;
         }
-        Ok::<_, quorate::Error>(())
-    };
-    fill("data/")?;
+    }
+    let mut leaders = Vec::new();
     for scope in ["", "data/", "data/9/", "later/", "z/"] {
         store.scoped(scope).queue("jobs").enqueue("").wait()?;
+        leaders.push(store.scoped(scope).election("e").campaign("").wait()?);
     }
-    let scopes = |overview: quorate::admin::Overview| {
-        (
-            Vec::from_iter(overview.queues.into_iter().map(|queue| queue.scope)).join(","),
-            overview.omitted,
-        )
+    // The keys of a lock with etcd's layout are among the ordinary keys.
+    for _ in 0..2 {
+        let lease = store.grant(TIMEOUT * 9).wait()?.id;
+        store.put(format!("data/{lease}"), "").lease(lease).wait()?;
+    }
+
+    let operator = admin(&node, Access::all());
+    for overview in [node.monitor().overview().wait()?, operator.overview()?] {
+        let scopes = Vec::from_iter(overview.queues.iter().map(|queue| &*queue.scope));
+        assert_eq!(scopes, ["", "data/9/", "data/", "later/", "z/"]);
+        let names = Vec::from_iter(overview.locks.iter().map(|lock| &*lock.name));
+        assert_eq!(names, ["data", "data/9/e", "data/e", "e", "later/e", "z/e"]);
+        assert_eq!((overview.locks[0].waiters.len(), overview.omitted.len()), (1, 0));
+    }
+    assert_eq!(rows(&operator, &StateQuery::Locks)?.len(), 7);
+    Ok(())
+}
+
+/// ALM-27
+#[test]
+fn other_locks_displace_no_election_no_contended_lock_and_no_queue() -> Result<()> {
+    let cluster = open_with(1, |_, config| config.memory_bytes(8 << 20));
+    let store = cluster.store_at(0);
+    let acquire = |number| store.lock(format!("{number:03000}")).acquire().wait();
+    let _guards = (0..800).map(acquire).collect::<Result<Vec<_>>>()?;
+    let last = store.scoped("z/");
+    let _leader = last.election("planner").campaign("").wait()?;
+    for _ in 0..2 {
+        let lease = last.grant(TIMEOUT * 9).wait()?.id;
+        last.put(format!("stock/{lease}"), "").lease(lease).wait()?;
+    }
+    last.queue("jobs").enqueue("").wait()?;
+
+    let overview = admin(&cluster.at(0), Access::all()).overview()?;
+    let names = Vec::from_iter(overview.locks.iter().rev().take(2).map(|lock| &*lock.name));
+    assert!(names == ["z/stock", "z/planner"] && overview.queues.len() == 1);
+    let [omitted] = &overview.omitted[..] else { panic!("{:?}", overview.omitted) };
+    assert!(omitted.contains("locks"), "{omitted}");
+    Ok(())
+}
+
+/// ALM-27
+#[test]
+fn a_scan_that_runs_out_of_keys_says_so() -> Result<()> {
+    let (_dir, node) = bootstrapped_node();
+    let store = node.store();
+    for first in (0..2_000).step_by(100) {
+        let enqueue = |number| store.queue(format!("{number:04}")).enqueue("");
+        store.txn().then(Vec::from_iter((first..first + 100).map(enqueue))).wait()?;
+    }
+    let brief = node.monitor().overview().wait()?;
+    let [omitted] = &brief.omitted[..] else { panic!("{:?}", brief.omitted) };
+    assert!(omitted.contains(&brief.queues.last().unwrap().name), "{omitted}");
+    assert_eq!(admin(&node, Access::all()).overview()?.queues.len(), 2_000);
+    Ok(())
+}
+
+/// ALM-27
+#[test]
+fn a_cut_group_lists_the_members_with_the_rarest_values() -> Result<()> {
+    let (_dir, node) = bootstrapped_node();
+    let store = node.store();
+    let lease = store.grant(TIMEOUT * 9).wait()?.id;
+    for number in 0..45 {
+        let value = match number {
+            0..29 => "serving",
+            29..44 => "warming",
+            _ => "failing",
+        };
+        register(&store, lease, &format!("{number:02}"), value.as_bytes()).wait()?;
+    }
+    let names = |overview: quorate::admin::Overview| {
+        let members = overview.groups[0].members.iter();
+        Vec::from_iter(members.map(|member| member.name.parse::<u8>().unwrap()))
     };
-    let (found, omitted) = scopes(node.monitor().overview().wait()?);
-    assert_eq!(found, ",data/,later/,z/");
-    assert!(omitted[0].contains("the scopes in \"data/\""), "{omitted:?}");
-    fill("without a directory ")?;
-    let (found, omitted) = scopes(node.monitor().overview().wait()?);
-    assert_eq!(found, ",data/,later/");
-    assert!(omitted[1].contains("the keys from about \"without"), "{omitted:?}");
-    let complete = scopes(admin(&node, Access::all()).overview()?);
-    assert_eq!(complete, (",data/9/,data/,later/,z/".to_owned(), Vec::new()));
+    let expected = Vec::from_iter([44].into_iter().chain(29..44).chain(0..4));
+    assert_eq!(names(node.monitor().overview().wait()?), expected);
+    assert_eq!(names(admin(&node, Access::all()).overview()?), Vec::from_iter(0..45));
+    Ok(())
+}
+
+/// ALM-27, VER-7
+#[test]
+fn a_client_has_its_version_beside_its_address_also_after_it_has_reconnected() -> Result<()> {
+    let cluster = open_with(1, |_, config| config);
+    let node = cluster.at(0);
+    let connector_on = |host: &'static str| {
+        let server = node.client_server();
+        let ports = AtomicU16::new(1);
+        LocalConnector::new(move || {
+            let address = format!("{host}:{}", ports.fetch_add(1, Ordering::Relaxed));
+            server.accept_from("worker", &address, Access::all())
+        })
+    };
+    let moving = connector_on("a").application_version("1.4");
+    let connectors =
+        [moving.clone(), connector_on("b").application_version("2"), connector_on("c")];
+    let clients = connectors.map(|connector| connect(connector).wait().unwrap());
+    let _session = clients[2].session(TIMEOUT).wait()?;
+
+    let operator = admin(&node, Access::all());
+    let versions = |clients: Vec<ClientSummary>| json!(clients)[0]["versions"].clone();
+    let expected = |moved: &str| {
+        json!([
+            {"address": moved, "application_version": "1.4.0"},
+            {"address": "b:1", "application_version": "2.0.0"},
+            {"address": "c:1", "application_version": null},
+        ])
+    };
+    assert_eq!(versions(node.monitor().overview().wait()?.clients), expected("a:1"));
+    assert_eq!(versions(operator.overview()?.clients), expected("a:1"));
+    moving.cut();
+    cluster.wait_until("the version on the new link", || {
+        versions(operator.clients().unwrap()) == expected("a:2")
+    });
     Ok(())
 }
 

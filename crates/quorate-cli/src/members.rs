@@ -97,8 +97,8 @@ pub(crate) fn clients(cluster: &Cluster, out: &mut Output) -> Result<bool> {
             }
         }
     }
-    let has_clients =
-        out.rows(clients.iter().map(|((_, member), client)| rows::client(member, client)));
+    let row = if out.is_json { rows::client } else { rows::brief_client };
+    let has_clients = out.rows(clients.iter().map(|((_, member), client)| row(member, client)));
     if !has_clients && !out.is_json {
         out.note("no client is connected to these endpoints");
     }

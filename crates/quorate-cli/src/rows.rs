@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::admin::{
-    ClientSummary, ClientVersion, GroupMemberSummary, GroupSummary, MemberSummary, NodeSummary,
-    QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
+    ClientSummary, ClientVersion, ConnectionVersion, GroupMemberSummary, GroupSummary,
+    MemberSummary, NodeSummary, QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
 };
 use quorate::alarm::Alarm;
 use quorate::backup::BackupVersion;
@@ -227,7 +227,36 @@ pub(crate) fn client(member: &str, client: &ClientSummary) -> Row {
         ("member", text(&member)),
         ("connections", Number(client.connections)),
         ("addresses", list(&client.addresses, text)),
+        ("versions", list(&client.versions, connection_version)),
     ]
+}
+
+/// Returns [`client`] for a table, with each version beside its address.
+pub(crate) fn brief_client(member: &str, client: &ClientSummary) -> Row {
+    let describe = |connection: &ConnectionVersion| {
+        let address = connection.address.as_deref().unwrap_or("-");
+        let version = connection.application_version.as_deref().unwrap_or("none");
+        text(&format!("{address} version {version}"))
+    };
+    // A member of an older release sends only the addresses.
+    let addresses = if client.versions.is_empty() {
+        list(&client.addresses, text)
+    } else {
+        list(&client.versions, describe)
+    };
+    vec![
+        ("client", text(&client.name)),
+        ("member", text(&member)),
+        ("connections", Number(client.connections)),
+        ("addresses", addresses),
+    ]
+}
+
+fn connection_version(connection: &ConnectionVersion) -> Field {
+    Object(vec![
+        ("address", optional(connection.address.as_ref(), text)),
+        ("application_version", optional(connection.application_version.as_ref(), text)),
+    ])
 }
 
 pub(crate) fn dashboard(member: &str, url: &str) -> Row {

@@ -99,23 +99,27 @@ impl Admin {
         })
     }
 
-    /// Like [`Monitor::overview`](super::Monitor::overview), but examines all keys, and copies up
-    /// to 32 MiB.
+    /// Like [`Monitor::overview`](super::Monitor::overview), but has no limit of keys, lists all
+    /// members of groups and all connections, and copies up to 32 MiB.
     ///
     /// # Errors
     ///
     /// The errors of [`Admin`].
     pub fn overview(&self) -> Result<Overview> {
         match_reply!(receive_with_versions(&self.start(&AdminRequest::Overview)?)?, {
-            AdminReply::Overview(overview) => Ok(*overview),
+            AdminReply::Overview(overview) if overview.clients.is_empty() => Ok(*overview),
+            // The encoding of an overview lacks the versions of the connections.
+            AdminReply::Overview(overview) => {
+                Ok(Overview { clients: self.clients()?, ..*overview })
+            }
             AdminReply::Failed(error) => Err(error),
         })
     }
 
     /// Returns an [overview](Self::overview) with only one list, and examines only its keys.
     ///
-    /// The node also looks once at each scope that has reserved keys. A node of 0.1.0 examines all
-    /// keys, and fills all lists.
+    /// The node also looks at one key of each other kind in each scope. A node of 0.1.0 examines
+    /// all keys, and fills all lists.
     ///
     /// ```no_run
     /// # fn example(admin: quorate::admin::Admin) -> quorate::Result<()> {
@@ -144,6 +148,20 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn clients(&self) -> Result<Vec<ClientSummary>> {
+        match_reply!(self.start(&AdminRequest::ClientsWithVersions)?.receive()?, {
+            AdminReply::ClientsWithVersions { clients, versions } => {
+                let complete = |(client, versions)| ClientSummary { versions, ..client };
+                Ok(clients.into_iter().zip(versions).map(complete).collect())
+            }
+            // The request has no argument, so the node does not know it.
+            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => {
+                self.clients_without_versions()
+            }
+            AdminReply::Failed(error) => Err(error),
+        })
+    }
+
+    fn clients_without_versions(&self) -> Result<Vec<ClientSummary>> {
         match_reply!(receive(&self.start(&AdminRequest::Clients)?)?, {
             AdminReply::Clients(clients) => Ok(clients),
         })

@@ -1,7 +1,10 @@
 //! Describes the clients that are connected to a node, and the versions of all clients.
 
+use std::collections::BTreeSet;
+
 use super::Monitor;
 use super::overview::text;
+use super::unusual::sort_rarest_first;
 use crate::api::Store;
 use crate::base::codec::impl_encode;
 use crate::state_machine::StateMachine;
@@ -20,9 +23,26 @@ pub struct ClientSummary {
     pub connections: u64,
     /// The addresses from which they have connected, as far as the transport knows them.
     pub addresses: Vec<String>,
+    /// The version on each connection, the rarest first. Empty if the node runs an older release.
+    pub versions: Vec<ConnectionVersion>,
 }
 
-impl_encode!(struct ClientSummary { name, connections, addresses });
+impl_encode!(struct ClientSummary { name, connections, addresses; skip versions });
+
+/// One connection in a [`ClientSummary`], and the version of its client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct ConnectionVersion {
+    /// The address from which the client has connected, if the transport knows it.
+    pub address: Option<String>,
+    /// The [version](crate::client::Connector::application_version) that the client states, if any.
+    ///
+    /// After a client has reconnected, its version appears within a few seconds.
+    pub application_version: Option<String>,
+}
+
+impl_encode!(struct ConnectionVersion { address, application_version });
 
 /// The clients with one name and one version, in a [`NodeSummary`](super::NodeSummary).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,13 +69,13 @@ pub(super) fn list_versions(machine: &StateMachine) -> Vec<ClientVersion> {
     }))
 }
 
-/// Returns the clients that `caller` may see, with up to `max_addresses` for each name.
+/// Returns the clients that `caller` may see, with up to `max_listed` connections of each name.
 ///
 /// The transport limits the number of links, and so the size of the list.
 pub(super) fn list_clients(
     monitor: &Monitor,
     caller: &Store,
-    max_addresses: usize,
+    max_listed: Option<usize>,
 ) -> Vec<ClientSummary> {
     // The name of a client belongs to no range, so only a caller that reads everything sees it.
     if !caller.scope().readable().is_all() {
@@ -64,12 +84,20 @@ pub(super) fn list_clients(
     let clients = monitor.node.connected_clients().list();
     let mut summaries = Vec::new();
     for namesakes in clients.chunk_by(|(one, _), (other, _)| one.name == other.name) {
-        let addresses = namesakes.iter().map(|(client, _)| text(&client.address));
-        let known = addresses.filter(|address| !address.is_empty());
+        let mut versions =
+            Vec::from_iter(namesakes.iter().map(|(client, version)| ConnectionVersion {
+                address: (!client.address.is_empty()).then(|| text(&client.address)),
+                application_version: version.clone(),
+            }));
+        sort_rarest_first(&mut versions, |link| Some(link.application_version.clone()));
+        versions.truncate(max_listed.unwrap_or(usize::MAX));
+        let addresses =
+            BTreeSet::from_iter(versions.iter().filter_map(|link| link.address.clone()));
         summaries.push(ClientSummary {
             name: text(&namesakes[0].0.name),
-            connections: namesakes.iter().map(|(_, links)| links).sum(),
-            addresses: known.take(max_addresses).collect(),
+            connections: namesakes.len() as u64,
+            addresses: addresses.into_iter().collect(),
+            versions,
         });
     }
     summaries

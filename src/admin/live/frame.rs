@@ -14,7 +14,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{ClientSummary, ClientVersion, NodeSummary, Overview, OverviewList};
+use super::{ClientSummary, ClientVersion, ConnectionVersion, NodeSummary, Overview, OverviewList};
 use crate::admin::stopped::{StateQuery, StateRow};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{NodeId, Revision};
@@ -46,6 +46,8 @@ pub enum AdminRequest {
     DashboardUrl,
     /// A member of the first release fails to decode this request too.
     List(OverviewList),
+    /// A member of the first two releases fails to decode this request.
+    ClientsWithVersions,
 }
 
 impl_encode!(enum AdminRequest {
@@ -61,13 +63,19 @@ impl_encode!(enum AdminRequest {
     10: Clients,
     11: DashboardUrl,
     12: List(list),
+    13: ClientsWithVersions,
 });
 
 impl AdminRequest {
     pub(super) fn needs_administration(&self) -> bool {
         !matches!(
             self,
-            Self::Summary | Self::Overview | Self::List(_) | Self::Query(_) | Self::Clients
+            Self::Summary
+                | Self::Overview
+                | Self::List(_)
+                | Self::Query(_)
+                | Self::Clients
+                | Self::ClientsWithVersions
         )
     }
 }
@@ -76,9 +84,12 @@ impl AdminRequest {
 impl fmt::Display for AdminRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Summary | Self::Overview | Self::List(_) | Self::Query(_) | Self::Clients => {
-                f.write_str("inspect the node")
-            }
+            Self::Summary
+            | Self::Overview
+            | Self::List(_)
+            | Self::Query(_)
+            | Self::Clients
+            | Self::ClientsWithVersions => f.write_str("inspect the node"),
             Self::Backup | Self::Salvage => f.write_str("make a backup"),
             Self::Bootstrap { upload_bytes: None, .. } => f.write_str("bootstrap a cluster"),
             Self::Bootstrap { .. } => f.write_str("bootstrap a cluster from a backup"),
@@ -108,6 +119,11 @@ pub(super) enum AdminReply {
     DashboardUrl(String),
     /// Can precede a summary or an overview, if the administrator supports format 2.
     ClientVersions(Vec<ClientVersion>),
+    ClientsWithVersions {
+        clients: Vec<ClientSummary>,
+        /// For each of `clients`, the field that its encoding leaves out.
+        versions: Vec<Vec<ConnectionVersion>>,
+    },
 }
 
 impl_encode!(enum AdminReply {
@@ -122,6 +138,7 @@ impl_encode!(enum AdminReply {
     9: Clients(clients),
     10: DashboardUrl(url),
     11: ClientVersions(versions),
+    12: ClientsWithVersions { clients, versions },
 });
 
 #[cfg(test)]

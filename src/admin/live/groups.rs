@@ -4,7 +4,9 @@ use bytes::Bytes;
 
 use super::Monitor;
 use super::overview::text;
-use crate::admin::view::{ROW_BYTES, StateView, describe_owner};
+use super::unusual::sort_rarest_first;
+use crate::admin::locks::describe_owner;
+use crate::admin::view::{ROW_BYTES, StateView};
 use crate::base::codec::impl_encode;
 use crate::base::ids::LeaseId;
 use crate::coordination::{Contender, is_entry_of_any_wait_queue, registered_name};
@@ -25,7 +27,7 @@ pub struct GroupSummary {
     pub name: String,
     /// The number of its members, including those that are not listed.
     pub member_count: u64,
-    /// The members, by name.
+    /// The members, by name. [`Monitor::overview`] begins with those whose values are the rarest.
     pub members: Vec<GroupMemberSummary>,
 }
 
@@ -64,11 +66,10 @@ pub(super) struct FoundGroups {
 
 struct FoundGroup {
     directory: Bytes,
-    member_count: usize,
     /// The name of the last registration.
     last_name: Option<Bytes>,
-    /// The newest registration of each of the first members.
-    listed: Vec<KeyValue>,
+    /// The newest registration of each member.
+    registrations: Vec<KeyValue>,
 }
 
 impl FoundGroups {
@@ -79,31 +80,31 @@ impl FoundGroups {
     }
 
     /// Adds the next registration in the order of the keys. Returns the bytes that it costs.
-    pub(super) fn add(&mut self, directory: &[u8], kv: &KeyValue, max_listed: usize) -> usize {
+    pub(super) fn add(
+        &mut self,
+        directory: &[u8],
+        kv: &KeyValue,
+        max_listed: Option<usize>,
+    ) -> usize {
         if self.groups.last().is_none_or(|group| group.directory != directory) {
             self.groups.push(FoundGroup {
                 directory: Bytes::copy_from_slice(directory),
-                member_count: 0,
                 last_name: None,
-                listed: Vec::new(),
+                registrations: Vec::new(),
             });
         }
         let group = self.groups.last_mut().expect("the group was added");
         let name = Some(registered_name(kv.key()));
-        if group.last_name != name {
-            group.last_name = name;
-            group.member_count += 1;
-        }
-        if group.member_count > max_listed {
-            return 0;
-        }
-        // A process that has restarted has two registrations until its old session expires.
-        match group.listed.get_mut(group.member_count - 1) {
+        match group.registrations.last_mut().filter(|_| group.last_name == name) {
+            // A process that has restarted has two registrations until its old session expires.
             Some(other) if other.create_revision() > kv.create_revision() => {}
             Some(other) => *other = kv.clone(),
-            None => group.listed.push(kv.clone()),
+            None => group.registrations.push(kv.clone()),
         }
-        kv.key().len() + ROW_BYTES
+        group.last_name = name;
+        // A member that is not listed costs only a reference.
+        let is_listed = max_listed.is_none_or(|max| group.registrations.len() <= max);
+        if is_listed { kv.key().len() + ROW_BYTES } else { 0 }
     }
 
     /// Forgets the group in `directory`, of which the scan has seen only a part.
@@ -116,10 +117,11 @@ impl FoundGroups {
         self,
         monitor: &Monitor,
         view: &StateView,
+        max_listed: Option<usize>,
         mut value_room: usize,
     ) -> Result<Vec<GroupSummary>> {
         let groups = self.groups.into_iter();
-        groups.map(|group| group.summarize(monitor, view, &mut value_room)).collect()
+        groups.map(|group| group.summarize(monitor, view, max_listed, &mut value_room)).collect()
     }
 }
 
@@ -128,21 +130,34 @@ impl FoundGroup {
         self,
         monitor: &Monitor,
         view: &StateView,
+        max_listed: Option<usize>,
         value_room: &mut usize,
     ) -> Result<GroupSummary> {
+        let member_count = self.registrations.len();
         // Each registration has the size of its whole value beside it.
-        let mut registrations = Vec::with_capacity(self.listed.len());
-        let mut shown = Vec::new();
-        for kv in self.listed {
+        let mut registrations = Vec::with_capacity(member_count);
+        let mut compared = Vec::new();
+        let mut room = *value_room;
+        for kv in self.registrations {
             let value_bytes = kv.value_len();
-            if value_bytes <= MAX_VALUE_BYTES.min(*value_room) {
-                *value_room -= value_bytes;
-                shown.push(kv);
+            if value_bytes <= MAX_VALUE_BYTES.min(room) {
+                room -= value_bytes;
+                compared.push(kv);
             } else {
                 registrations.push((value_bytes, kv.without_value()));
             }
         }
-        registrations.extend(view.load_values(shown)?.into_iter().map(|kv| (kv.value_len(), kv)));
+        let loaded = view.load_values(compared)?.into_iter();
+        registrations.extend(loaded.map(|kv| (kv.value_len(), kv)));
+
+        registrations.sort_by_cached_key(|(_, kv)| registered_name(kv.key()));
+        if let Some(max) = max_listed {
+            sort_rarest_first(&mut registrations, |(value_bytes, kv)| {
+                (kv.value_len() == *value_bytes).then(|| kv.value_bytes())
+            });
+            registrations.truncate(max);
+        }
+        *value_room -= registrations.iter().map(|(_, kv)| kv.value_len()).sum::<usize>();
 
         let mut members = Vec::with_capacity(registrations.len());
         // Reading the state blocks writes, so describe only a few members at a time.
@@ -163,10 +178,9 @@ impl FoundGroup {
                 }
             })?;
         }
-        members.sort_by(|a, b| a.name.cmp(&b.name));
 
         let key = ReservedKey::parse(&self.directory).expect("it is the directory of a group");
         let name = text(&[key.scope, &key.name].concat());
-        Ok(GroupSummary { name, member_count: self.member_count as u64, members })
+        Ok(GroupSummary { name, member_count: member_count as u64, members })
     }
 }

@@ -16,13 +16,14 @@ mod pipe;
 mod queues;
 mod server;
 mod summary;
+mod unusual;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::client::Admin;
-pub use self::clients::{ClientSummary, ClientVersion};
+pub use self::clients::{ClientSummary, ClientVersion, ConnectionVersion};
 #[cfg(any(test, feature = "internals"))]
 pub use self::frame::AdminRequest;
 pub use self::groups::{GroupMemberSummary, GroupSummary};
@@ -31,13 +32,15 @@ use self::overview::{ScanLimits, scan};
 pub use self::queues::{QueueSummary, WorkerSummary};
 use self::server::AdminServer;
 pub use self::summary::{MemberSummary, NodeSummary};
+use crate::admin::locks::{ContenderKeys, LockSource, describe_owners};
 use crate::admin::stopped::LockEntry;
-use crate::admin::view::{StateView, describe_owners};
+use crate::admin::view::StateView;
 use crate::api::{Call, Store, check_readiness};
 use crate::base::status::Status;
 use crate::client::ClientServer;
 pub use crate::coordination::ScheduleSummary;
 use crate::error::Result;
+use crate::mvcc::RangeSet;
 use crate::node::{BlockingCall, Node, NodeRef};
 use crate::requests::MAX_NAMED_LEASES;
 
@@ -75,9 +78,10 @@ impl Monitor {
     /// Returns what runs in the cluster, as this node knows it, and the clients of this node.
     ///
     /// The call waits up to half an election timeout for a quorum, and otherwise returns older
-    /// data. It examines at most 50,000 keys and copies about 8 MiB, and [`Overview::omitted`] says
-    /// what it has left out. It lists up to 20 members of each group, and 20 addresses of each
-    /// client name. Writes continue meanwhile.
+    /// data. It examines no ordinary key, and at most 50,000 keys of queues, schedules, groups and
+    /// shards. It copies about 8 MiB, and [`Overview::omitted`] says what it has left out. It lists
+    /// up to 20 members of each group and 20 connections of each client name, those with the rarest
+    /// values and versions first. Writes continue meanwhile.
     ///
     /// # Errors
     ///
@@ -86,6 +90,32 @@ impl Monitor {
     pub fn overview(&self) -> BlockingCall<Overview> {
         let monitor = self.clone();
         BlockingCall::new(move || scan(&monitor, ScanLimits::BRIEF, &monitor.node.store()))
+    }
+
+    /// Returns the time with which the node compares due times, in milliseconds since 1970.
+    ///
+    /// ```no_run
+    /// # fn example(node: quorate::Node) {
+    /// println!("{}", node.monitor().wall_time_ms());
+    /// # }
+    /// ```
+    #[doc(hidden)]
+    pub fn wall_time_ms(&self) -> u64 {
+        self.node.wall_time_ms()
+    }
+
+    /// Pins the current state. Queries on the view show only the locks that `store` may read.
+    fn view(&self, store: &Store) -> Result<StateView> {
+        let mut view = self.node.with_state(|core| StateView::new(core.machine()))??;
+        view.readable = store.scope().readable();
+        view.max_bytes = MAX_RESULT_BYTES.min(store.backend_limits().buffers.buffer_bytes());
+        Ok(view)
+    }
+}
+
+impl LockSource for Monitor {
+    fn find_contenders(&self, readable: &RangeSet, max_bytes: usize) -> Result<ContenderKeys> {
+        self.node.with_state(|core| ContenderKeys::find(core.machine(), readable, max_bytes))?
     }
 
     fn describe_owners(&self, entries: &mut [LockEntry]) {
@@ -102,14 +132,6 @@ impl Monitor {
                 }
             });
         }
-    }
-
-    /// Pins the current state. Queries on the view show only the locks that `store` may read.
-    fn view(&self, store: &Store) -> Result<StateView> {
-        let mut view = self.node.with_state(|core| StateView::new(core.machine()))??;
-        view.readable = store.scope().readable();
-        view.max_bytes = MAX_RESULT_BYTES.min(store.backend_limits().buffers.buffer_bytes());
-        Ok(view)
     }
 }
 

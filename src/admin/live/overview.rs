@@ -1,11 +1,8 @@
 //! Finds the locks, queues, schedules, groups and shards among the keys, within a budget.
 //!
-//! These objects are stored under reserved keys (`state_machine/reserved.rs`), which can be in any
-//! scope, and there is no list of scopes. A scan therefore first reads the reserved keys outside
-//! any scope, and then all other keys in order. It counts a queue's jobs without reading them.
-//!
-//! A lock with etcd's layout can be anywhere among the ordinary keys. But a scan for only one
-//! [`OverviewList`] needs no ordinary key: the index finds the scopes that have reserved keys.
+//! The locks have an index (`admin/locks.rs`). The other objects are stored under reserved keys
+//! (`state_machine/reserved.rs`), which can be in any scope. The tree of the keys finds the next
+//! reserved key, so a scan examines no ordinary key. It counts a queue's jobs without reading them.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +13,15 @@ use super::clients::{ClientSummary, list_clients};
 use super::groups::{FoundGroups, GroupSummary};
 use super::queues::{FoundQueue, QueueSummary, summarize_queues};
 use super::summary::NodeSummary;
+use crate::admin::locks::{LockSource, list_locks};
 use crate::admin::stopped::{HoldTime, LockEntry};
-use crate::admin::view::{ROW_BYTES, StateView, is_contender, list_locks};
+use crate::admin::view::{ROW_BYTES, StateView};
 use crate::api::Store;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::ScheduleSummary;
 use crate::error::Result;
-use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER, RangeSet, reserved_prefix_len};
+use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER, RangeSet};
 use crate::state_machine::queue::MAX_ID_BYTES;
 use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 
@@ -75,6 +73,8 @@ pub enum OverviewList {
 }
 
 impl OverviewList {
+    const ALL: [Self; 4] = [Self::Queues, Self::Schedules, Self::Groups, Self::Shards];
+
     fn kind(self) -> ReservedKind {
         match self {
             Self::Queues => ReservedKind::Queue,
@@ -143,29 +143,26 @@ impl_encode!(struct ShardsSummary { name, count, workers });
 #[derive(Clone, Copy)]
 pub(super) struct ScanLimits {
     keys: usize,
-    /// Once `keys` falls below this number, the scan saves its budget: it skips the rest of each
-    /// large directory of ordinary keys.
-    skips_below: usize,
     bytes: usize,
-    /// The maximum number of listed members of one group, and of addresses of one client name.
-    listed: usize,
+    /// The maximum number of listed members of one group, and of connections of one client name.
+    listed: Option<usize>,
     /// The only list that the scan fills. `None` for all lists.
     only: Option<OverviewList>,
 }
 
 impl ScanLimits {
     pub(super) const BRIEF: Self =
-        Self { keys: 50_000, skips_below: 40_000, bytes: 8 << 20, listed: 20, only: None };
-    pub(super) const COMPLETE: Self = Self {
-        keys: usize::MAX,
-        skips_below: 0,
-        bytes: usize::MAX,
-        listed: usize::MAX,
-        only: None,
-    };
+        Self { keys: 50_000, bytes: 8 << 20, listed: Some(20), only: None };
+    pub(super) const COMPLETE: Self =
+        Self { keys: usize::MAX, bytes: usize::MAX, listed: None, only: None };
 
     pub(super) fn of_list(list: OverviewList) -> Self {
         Self { only: Some(list), ..Self::COMPLETE }
+    }
+
+    fn includes(self, kind: ReservedKind) -> bool {
+        let is_filled = |list| self.only.is_none_or(|only| only == list);
+        OverviewList::ALL.into_iter().any(|list| list.kind() == kind && is_filled(list))
     }
 }
 
@@ -183,21 +180,19 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
         groups: FoundGroups::default(),
         omitted: Vec::new(),
     };
+    let locks = if limits.only.is_none() { scan.read_locks(monitor)? } else { Vec::new() };
+    // The objects without a scope come first, so that they are the last to be cut.
     let unscoped = KeyRange::prefix(RESERVED_MARKER);
     let after = KeyRange::from(unscoped.end().expect("the marker ends with a slash")..);
     for part in [unscoped, (..RESERVED_MARKER).into(), after] {
         let readable = RangeSet::of(&part).intersection(&view.readable);
         for range in readable.ranges() {
-            match limits.only {
-                Some(list) => scan.read_kind(&range, list.kind())?,
-                None => scan.read(&range)?,
-            }
+            scan.read_reserved(&range)?;
         }
     }
 
     let KeyScan { items, queues, groups, mut omitted, .. } = scan;
-    let (others, contenders) = items.into_iter().partition(is_schedule_or_shard);
-    let others = match view.load_values(others) {
+    let items = match view.load_values(items) {
         Ok(loaded) => loaded,
         Err(error) => {
             omitted.push(format!("all schedules and shards: {error}"));
@@ -206,12 +201,12 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
     };
     // The values have room of their own, so that they cannot displace a lock or a queue.
     let value_room = limits.bytes / 4;
-    let groups = groups.summarize(monitor, &view, value_room).unwrap_or_else(|error| {
+    let groups = groups.summarize(monitor, &view, limits.listed, value_room);
+    let groups = groups.unwrap_or_else(|error| {
         omitted.push(format!("all groups: {error}"));
         Vec::new()
     });
-    let locks = group_locks(&list_locks(contenders, &|entries| monitor.describe_owners(entries)));
-    let (schedules, shards) = schedules_and_shards(&others);
+    let (schedules, shards) = schedules_and_shards(&items);
     let queues = summarize_queues(monitor, &queues)?;
     let clients = if limits.only.is_none() {
         list_clients(monitor, store, limits.listed)
@@ -225,7 +220,7 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
 struct KeyScan<'a> {
     view: &'a StateView,
     limits: ScanLimits,
-    /// The keys of contenders, schedules and shards.
+    /// The keys of schedules and shards.
     items: Vec<KeyValue>,
     queues: Vec<FoundQueue>,
     groups: FoundGroups,
@@ -233,6 +228,18 @@ struct KeyScan<'a> {
 }
 
 impl KeyScan<'_> {
+    fn read_locks(&mut self, monitor: &Monitor) -> Result<Vec<LockSummary>> {
+        // The locks leave room for the other lists.
+        let found = monitor.find_contenders(&self.view.readable, self.limits.bytes / 4 * 3)?;
+        self.spend(0, found.bytes);
+        let entries = found.read()?.into_iter().map(KeyValue::without_value).collect();
+        let locks = group_locks(&list_locks(entries, monitor));
+        if found.is_cut {
+            self.omitted.push(format!("the locks and elections beyond these {}", locks.len()));
+        }
+        Ok(locks)
+    }
+
     fn read(&mut self, range: &KeyRange) -> Result<()> {
         let mut after = None;
         while !self.is_exhausted() {
@@ -246,28 +253,35 @@ impl KeyScan<'_> {
         Ok(())
     }
 
-    /// Reads only the reserved keys of one kind, in each scope of `range`.
-    fn read_kind(&mut self, range: &KeyRange, kind: ReservedKind) -> Result<()> {
+    /// Reads the reserved keys of the wanted lists, in each scope of `range`.
+    fn read_reserved(&mut self, range: &KeyRange) -> Result<()> {
         let mut after = None;
         while !self.is_exhausted()
             && let Some(kv) = self.view.pin.first_reserved(range, after.as_deref())?
         {
-            let marked = &kv.key()[..reserved_prefix_len(kv.key()).expect("the key is reserved")];
-            let scope = &marked[..marked.len() - RESERVED_MARKER.len()];
-            let of_kind = KeyRange::prefix([scope, &kind.prefix()].concat());
-            for part in RangeSet::of(&of_kind).intersection(&RangeSet::of(range)).ranges() {
-                self.read(&part)?;
+            self.spend(1, 0);
+            if self.is_exhausted() {
+                self.give_up_at(kv.key());
             }
-            // The end of this prefix has no marker, so the search may begin after it.
-            after = KeyRange::prefix(marked).end().map(<[u8]>::to_vec);
+            let Some(key) = ReservedKey::parse(kv.key()) else {
+                after = Some(kv.key().to_vec());
+                continue;
+            };
+            let of_kind = KeyRange::prefix([key.scope, &key.kind.prefix()].concat());
+            if self.limits.includes(key.kind) {
+                for part in RangeSet::of(&of_kind).intersection(&RangeSet::of(range)).ranges() {
+                    self.read(&part)?;
+                }
+            }
+            // The end of this prefix belongs to no kind, so the search may begin after it.
+            after = of_kind.end().map(<[u8]>::to_vec);
         }
         Ok(())
     }
 
     /// Notes in `omitted` that the scan stopped at the key `last`. Discards the collected keys of
-    /// the lock, group or shard set that `last` belongs to, because they may be incomplete.
+    /// the group or shard set that `last` belongs to, because they may be incomplete.
     fn give_up_at(&mut self, last: &[u8]) {
-        // If only some keys of a lock were listed, a waiter could appear as its holder.
         let cut = directory_of(last);
         self.items.retain(|kv| directory_of(kv.key()) != cut);
         self.groups.discard(cut);
@@ -282,7 +296,6 @@ impl KeyScan<'_> {
     /// Processes a chunk of keys. Returns the key after which the scan continues, or `None` if the
     /// chunk is empty.
     fn read_chunk(&mut self, chunk: &[KeyValue]) -> Result<Option<Bytes>> {
-        let found = self.items.len();
         for kv in chunk {
             self.spend(1, 0);
             if let Some((directory, _)) = ReservedKind::Queue.split(kv.key()) {
@@ -295,34 +308,15 @@ impl KeyScan<'_> {
             if let Some(directory) = FoundGroups::directory_of(kv) {
                 let bytes = self.groups.add(directory, kv, self.limits.listed);
                 self.spend(0, bytes);
-            } else if is_schedule_or_shard(kv) || (self.limits.only.is_none() && is_contender(kv)) {
-                let item =
-                    if is_schedule_or_shard(kv) { kv.clone() } else { kv.clone().without_value() };
-                self.spend(0, item.key().len() + item.value_len() + ROW_BYTES);
-                self.items.push(item);
+            } else if is_schedule_or_shard(kv) {
+                self.spend(0, kv.key().len() + kv.value_len() + ROW_BYTES);
+                self.items.push(kv.clone());
             }
             if self.is_exhausted() {
                 return Ok(Some(Bytes::copy_from_slice(kv.key())));
             }
         }
-
-        let Some(last) = chunk.last().map(KeyValue::key) else { return Ok(None) };
-        let directory = parent(last);
-        // When the budget is low, skip the rest of a large directory and continue at its reserved
-        // keys, which sort after all of its text keys. A directory counts as large if its ordinary
-        // keys filled this whole chunk.
-        let reserved = [directory, &[u8::MAX]].concat();
-        let is_large = chunk.len() == CHUNK_KEYS
-            && self.items.len() == found
-            && chunk[0].key().starts_with(directory);
-        let may_skip = self.limits.keys < self.limits.skips_below && !directory.is_empty();
-        if is_large && may_skip && last < &reserved[..] {
-            let key = show(last);
-            let directory = show(directory);
-            self.omitted.push(format!("the scopes in {directory} after {key}"));
-            return Ok(Some(reserved.into()));
-        }
-        Ok(Some(Bytes::copy_from_slice(last)))
+        Ok(chunk.last().map(|last| Bytes::copy_from_slice(last.key())))
     }
 
     fn spend(&mut self, keys: usize, bytes: usize) {
@@ -342,15 +336,9 @@ impl KeyScan<'_> {
     }
 }
 
-/// Returns a key up to its last slash.
-fn parent(key: &[u8]) -> &[u8] {
-    &key[..key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)]
-}
-
-/// Returns the prefix that `key` shares with all other keys of the same lock, group or shard set.
+/// Returns the prefix that `key` shares with all other keys of the same group or shard set.
 fn directory_of(key: &[u8]) -> &[u8] {
-    ReservedKey::parse(key)
-        .map_or_else(|| parent(key), |parsed| &key[..key.len() - parsed.rest.len()])
+    ReservedKey::parse(key).map_or(key, |parsed| &key[..key.len() - parsed.rest.len()])
 }
 
 /// Returns the start of a key in quotation marks.

@@ -164,8 +164,13 @@ impl AdminCall {
             AdminRequest::Overview => return self.overview(ScanLimits::COMPLETE),
             AdminRequest::List(list) => return self.overview(ScanLimits::of_list(list)),
             AdminRequest::Clients => {
-                let clients = list_clients(&self.monitor, &self.restricted, usize::MAX);
+                let clients = list_clients(&self.monitor, &self.restricted, None);
                 return Ok(AdminReply::Clients(clients));
+            }
+            AdminRequest::ClientsWithVersions => {
+                let clients = list_clients(&self.monitor, &self.restricted, None);
+                let versions = clients.iter().map(|client| client.versions.clone()).collect();
+                return Ok(AdminReply::ClientsWithVersions { clients, versions });
             }
             AdminRequest::DashboardUrl => {
                 return self.monitor.dashboard_url().map(AdminReply::DashboardUrl);
@@ -228,7 +233,7 @@ impl AdminCall {
         let mut sent = Ok(());
         let mut view = self.monitor.view(&self.restricted)?;
         view.repairing = Some(self.monitor.node.store());
-        view.query(query, &|entries| self.monitor.describe_owners(entries), &mut |row| {
+        view.query(query, &self.monitor, &mut |row| {
             sent = self.pipe.send(&AdminReply::Row(Box::new(row)));
             if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::options::ProgressMeter;
 use super::{ContenderKind, InspectedFiles, StateQuery, StateRow, StoredStatus};
-use crate::admin::view::{ROW_BYTES, StateView, describe_owners};
+use crate::admin::view::{ROW_BYTES, StateView};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::Contender;
@@ -221,7 +221,7 @@ impl StoredState {
     ///
     /// [`is_corrupt`](crate::Error::is_corrupt) if the value of a candidate is lost.
     pub fn locks(&self) -> Result<Vec<LockEntry>> {
-        self.view.locks(&|entries| describe_owners(&self.machine, None, entries))
+        self.view.locks(&self.machine)
     }
 
     /// Calls `visit` with each result of a query, until it breaks.
@@ -238,7 +238,7 @@ impl StoredState {
         query: &StateQuery,
         mut visit: impl FnMut(StateRow) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.view.query(query, &|entries| describe_owners(&self.machine, None, entries), &mut visit)
+        self.view.query(query, &self.machine, &mut visit)
     }
 
     /// Returns the live keys in a range that differ in `other`, in order, at a revision of both.

@@ -1,7 +1,6 @@
 //! Lists the clients that a node serves, for its operator.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,36 +15,50 @@ pub(crate) struct ConnectedClient {
     pub(crate) address: Bytes,
 }
 
-/// The clients of all servers of one node, each with the number of its links.
+/// The version of the client of one link, which the link learns from the leases that it relays.
+pub(super) type LinkVersion = Arc<Mutex<Option<String>>>;
+
+/// The clients of all servers of one node.
 #[derive(Default)]
-pub(crate) struct ConnectedClients(Mutex<BTreeMap<ConnectedClient, u64>>);
+pub(crate) struct ConnectedClients(Mutex<Links>);
+
+#[derive(Default)]
+struct Links {
+    /// The number tells links with the same name and address apart.
+    versions: BTreeMap<(ConnectedClient, u64), LinkVersion>,
+    last_number: u64,
+}
 
 impl ConnectedClients {
-    /// Counts a link of `client` until the result is dropped.
-    pub(super) fn register(self: &Arc<Self>, client: ConnectedClient) -> ClientRegistration {
-        *self.0.lock().entry(client.clone()).or_default() += 1;
-        ClientRegistration { clients: Arc::clone(self), client }
+    /// Lists a link of `client` until the result is dropped.
+    pub(super) fn register(
+        self: &Arc<Self>,
+        client: ConnectedClient,
+        version: LinkVersion,
+    ) -> ClientRegistration {
+        let mut links = self.0.lock();
+        links.last_number += 1;
+        let link = (client, links.last_number);
+        links.versions.insert(link.clone(), version);
+        ClientRegistration { clients: Arc::clone(self), link }
     }
 
-    /// Returns the clients in the order of their names, each with the number of its links.
-    pub(crate) fn list(&self) -> Vec<(ConnectedClient, u64)> {
-        self.0.lock().iter().map(|(client, links)| (client.clone(), *links)).collect()
+    /// Returns the client and the version of each link, in the order of the names.
+    pub(crate) fn list(&self) -> Vec<(ConnectedClient, Option<String>)> {
+        let links = self.0.lock();
+        let all = links.versions.iter();
+        all.map(|((client, _), version)| (client.clone(), version.lock().clone())).collect()
     }
 }
 
 /// The place of one link in [`ConnectedClients`].
 pub(super) struct ClientRegistration {
     clients: Arc<ConnectedClients>,
-    client: ConnectedClient,
+    link: (ConnectedClient, u64),
 }
 
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut links) = self.clients.0.lock().entry(self.client.clone()) {
-            *links.get_mut() -= 1;
-            if *links.get() == 0 {
-                links.remove();
-            }
-        }
+        self.clients.0.lock().versions.remove(&self.link);
     }
 }

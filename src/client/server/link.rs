@@ -669,9 +669,9 @@ impl MemberLink {
             (LinkStage::Ended, _) => return,
             (_, MemberMessage::Refused(_)) => LinkStage::Ended,
             (LinkStage::Greeted(seen), _) if info.revision >= seen => {
-                let ServedClient { name, address, server, .. } = &*self.client;
+                let ServedClient { name, address, version, server, .. } = &*self.client;
                 let client = ConnectedClient { name: name.clone(), address: address.clone() };
-                self.registration = Some(server.connected.register(client));
+                self.registration = Some(server.connected.register(client, Arc::clone(version)));
                 LinkStage::Welcomed(info)
             }
             // Keep serving only if the member's ids are unchanged and its revision has not

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub(crate) use self::connected::ConnectedClients;
+use self::connected::LinkVersion;
 use self::frame_pool::{FramePool, Reservation};
 use self::greeting::RefusedLink;
 use self::hand_overs::WorkerSet;
@@ -200,6 +201,7 @@ impl ClientServer {
         let changed = Arc::default();
         Link::new(MemberLink::new(ServedClient {
             address: address.bytes().take(MAX_CLIENT_ADDRESS_BYTES).collect(),
+            version: LinkVersion::default(),
             owns_all_leases,
             store: restricted.with_share(name.clone()),
             presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
@@ -238,6 +240,7 @@ struct ServedClient {
     name: Bytes,
     /// Empty if the transport knows no address.
     address: Bytes,
+    version: LinkVersion,
     owns_all_leases: bool,
     /// A handle that is restricted to the client's access rights.
     store: Store,

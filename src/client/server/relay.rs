@@ -17,6 +17,7 @@ use crate::base::codec::checksum;
 use crate::base::ids::LeaseId;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::RESERVED_MARKER;
 use crate::requests::{HolderId, LocalData, Lookup, Response, read, response_lost, write};
 use crate::state_machine::txn::OpCommand;
 use crate::state_machine::{
@@ -153,8 +154,29 @@ impl ServedClient {
         {
             self.presence.lock().on_granted();
         }
+        self.learn_version(&relay.command, &response);
         self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
         Ok(response)
+    }
+
+    /// Notes the version of the client, if the write grants or renews the lease that states it.
+    ///
+    /// No frame carries the version, and the address in the lease can be that of an earlier link.
+    fn learn_version(&self, command: &Command, response: &CommandResponse) {
+        let leases = match (command, response) {
+            (Command::Grant { scope, .. }, CommandResponse::Granted { lease, .. })
+                if scope.starts_with(RESERVED_MARKER) =>
+            {
+                vec![*lease]
+            }
+            (Command::Renew { leases, .. }, _) if self.version.lock().is_none() => {
+                leases.iter().map(|(lease, _)| *lease).collect()
+            }
+            _ => return,
+        };
+        if let Some(version) = self.local_data().stated_version(&self.name, &leases) {
+            *self.version.lock() = Some(version);
+        }
     }
 
     /// Returns whether a client with this name has granted `lease`.

@@ -31,11 +31,11 @@ const HELD: HoldTime = HoldTime { duration: AGE, is_lower_bound: true };
 
 /// Compares the samples with their fixtures, and checks that each variant of `T` has a sample.
 ///
-/// `added` are the variants that the first release lacks.
+/// `added` are the variants that the first release lacks, and `later` those that the second lacks.
 #[track_caller]
-fn assert_complete_fixture<T: Encode>(name: &str, samples: &[T], added: &[T]) {
+fn assert_complete_fixture<T: Encode>(name: &str, samples: &[T], added: &[T], later: &[T]) {
     let decode = |bytes: Bytes| decode_all::<T>(ByteReader::new(bytes), "frame");
-    let frames = Vec::from_iter(samples.iter().chain(added).map(encoded));
+    let frames = Vec::from_iter(samples.iter().chain(added).chain(later).map(encoded));
     for frame in &frames {
         assert_eq!(encoded(&decode(frame.clone()).unwrap()), frame);
     }
@@ -45,7 +45,8 @@ fn assert_complete_fixture<T: Encode>(name: &str, samples: &[T], added: &[T]) {
         assert!(is_unknown || frames.iter().any(|frame| frame[0] == tag), "no sample of {tag}");
     }
     assert_fixture(name, &frames[..samples.len()]);
-    assert_fixture_of(Format::SECOND, name, &frames[samples.len()..]);
+    assert_fixture_of(Format::SECOND, name, &frames[samples.len()..][..added.len()]);
+    assert_fixture_of(Format::SECOND, &format!("{name}-later"), later.iter().map(encoded));
 }
 
 #[test]
@@ -74,7 +75,12 @@ fn the_requests_of_an_administrator_match_their_fixture() {
         AdminRequest::List(OverviewList::Groups),
         AdminRequest::List(OverviewList::Shards),
     ];
-    assert_complete_fixture("administrator-requests", &requests, &added);
+    assert_complete_fixture(
+        "administrator-requests",
+        &requests,
+        &added,
+        &[AdminRequest::ClientsWithVersions],
+    );
 }
 
 #[test]
@@ -102,7 +108,15 @@ fn the_replies_to_an_administrator_match_their_fixture() {
     let version =
         ClientVersion { name: "name".into(), application_version: "1.2.3".into(), count: 4 };
     let added = [AdminReply::DashboardUrl("url".into()), AdminReply::ClientVersions(vec![version])];
-    assert_complete_fixture("administrator-replies", &replies, &added);
+    let connection = ConnectionVersion {
+        address: Some("address".into()),
+        application_version: Some("1.2.3".into()),
+    };
+    let later = [AdminReply::ClientsWithVersions {
+        clients: vec![client()],
+        versions: vec![vec![connection]],
+    }];
+    assert_complete_fixture("administrator-replies", &replies, &added, &later);
 }
 
 fn rows() -> Vec<StateRow> {
@@ -309,5 +323,10 @@ fn group() -> GroupSummary {
 }
 
 fn client() -> ClientSummary {
-    ClientSummary { name: "name".into(), connections: 2, addresses: vec!["address".into()] }
+    ClientSummary {
+        name: "name".into(),
+        connections: 2,
+        addresses: vec!["address".into()],
+        versions: Vec::new(),
+    }
 }

@@ -48,6 +48,14 @@ class Cluster:
             self.process.stdin.write(f"{line}\n")
             assert self.process.stdout.readline() == "done\n", line
 
+    def ask(self, line: str) -> str:
+        """Lets the example run a line, and returns the line that it prints."""
+        assert self.process.stdin and self.process.stdout
+        self.process.stdin.write(f"{line}\n")
+        answer: str = self.process.stdout.readline()
+        assert self.process.stdout.readline() == "done\n", line
+        return answer.strip()
+
     def paste(self, command: str) -> str:
         """Runs a command of the page in a shell, and returns its output."""
         define = 'cli=$1 endpoint=$2; quorate() { "$cli" --no-tls --endpoints "$endpoint" "$@"; }'
@@ -63,7 +71,7 @@ class Cluster:
 
 @contextmanager
 def start(page: Page, *arguments: str) -> Iterator[Cluster]:
-    """Starts the example, and opens its page. The page is never loaded again."""
+    """Starts the example, and opens its page."""
     command = [EXAMPLE, *arguments]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, bufsize=1) as process:
@@ -138,7 +146,8 @@ def a_working_cluster(page: Page) -> None:
             return cell(row(page, name, "Queues"), column)
 
         expect(queue("webhooks", "workers")).to_have_text("client billing ×8")
-        expect(queue("webhooks", "delayed")).to_have_text("2 (2 to retry)")
+        expect(queue("webhooks", "delayed")).to_have_text("2")
+        expect(queue("webhooks", "retrying").locator(".bad")).to_have_text("2")
         expect(queue("webhooks", "blocked")).to_have_text("3 (2 keys)")
         expect(queue("mail", "name")).to_have_text("mail paused")
         expect(queue("mail", "workers")).to_have_text("m0 ×4")
@@ -265,10 +274,8 @@ def the_keyboard_reaches_links_to_the_sections(page: Page) -> None:
         cluster.run("enqueue batch-51")
         expect(page.get_by_role("link", name="Queues 57")).to_be_focused()
         page.keyboard.press("Enter")
-        heading = page.get_by_role("heading", name="Queues")
-        expect(heading).to_be_in_viewport(ratio=1)
+        expect_below_header(page, "Queues")
         bottom = page.locator("header").evaluate("it => it.getBoundingClientRect().bottom")
-        assert bottom <= top(heading), "the header covers the heading"
         assert bottom <= SIZES["narrow"]["height"] / 4, "the header takes too much room"
         photograph(page, "queues", full_page=False)
 
@@ -302,6 +309,136 @@ def a_failing_queue_names_the_command_for_its_errors(page: Page) -> None:
         outputs = [cluster.paste(command) for command in commands.all_inner_texts()]
         assert sum("the mail server is down" in text for text in outputs) == len(names), outputs
         photograph(page, "failing")
+
+
+@check
+def a_held_replica_shows_its_reason(page: Page) -> None:
+    with start(page) as cluster:
+        page.goto(cluster.ask("hold warming up"))
+        expect(page.locator("h1")).to_have_text("dev is not ready")
+        expect(page.locator("main .alarm").first).to_contain_text("warming up")
+        photograph(page, "held")
+
+
+@check
+def a_failing_backlog_is_shown_in_each_refresh(page: Page) -> None:
+    with start(page) as cluster:
+        cluster.run("backlog sync")
+        command = section(page, "Queues").locator("code", has_text="queues list sync")
+        expect(command).to_be_visible()
+        for refresh in range(12):
+            page.wait_for_event("request")
+            assert command.is_visible(), f"refresh {refresh} shows no failure"
+        expect(cell(row(page, "sync"), "retrying").locator(".bad")).to_be_visible()
+        assert "the request has timed out" in cluster.paste(command.inner_text())
+
+
+@check
+def ordinary_keys_hide_nothing(page: Page) -> None:
+    with start(page) as cluster:
+        cluster.run("fill key-", "scope west/", "campaign planner", "lock stock", "lock stock")
+        cluster.run("enqueue orders")
+        expect(row(page, "west/planner", "Elections")).to_contain_text("client shop")
+        expect(cell(row(page, "west/stock", "Locks"), "waiting")).to_contain_text("client shop")
+        expect(row(page, "west/orders", "Queues")).to_be_visible()
+        expect(page.locator("#omitted")).to_have_count(0)
+        assert cluster.paste("quorate locks").count("west/") == 3
+
+
+@check
+def each_client_has_its_version_beside_its_address(page: Page) -> None:
+    with start(page) as cluster:
+        cluster.run("connect 10.0.2.1:5000 1.5", "connect 10.0.2.2:5000 1.4")
+        cluster.run("connect 10.0.2.3:5000", "connect 10.0.2.4:5000 1.5")
+        lines = cell(row(page, "worker", "Clients of m0"), "from").locator("div div")
+        expect(lines).to_have_text([
+            "10.0.2.2:5000 version 1.4.0",
+            "10.0.2.3:5000 version none",
+            "10.0.2.1:5000 version 1.5.0",
+            "10.0.2.4:5000 version 1.5.0",
+        ])
+        listed = cluster.paste("quorate clients --json")
+        assert '{"address":"10.0.2.2:5000","application_version":"1.4.0"}' in listed, listed
+        assert '{"address":"10.0.2.3:5000","application_version":null}' in listed, listed
+        table = cluster.paste("quorate clients")
+        assert all(line in table for line in lines.all_inner_texts()), table
+        photograph(page, "clients")
+
+
+@check
+def the_alarms_have_their_true_count(page: Page) -> None:
+    with start(page) as cluster:
+        # The example has one more queue with a dead job.
+        cluster.run(*(f"reject orders-{number}" for number in range(8)))
+        boxes = page.locator("main .alarm")
+        expect(boxes.filter(has_text="dead_jobs")).to_contain_text("4 more alarms")
+        expect(boxes.filter(has_text="has dead jobs")).to_have_count(5)
+        # A busy machine can add other alarms at any time, so read both numbers together.
+        link, count = page.evaluate("""[
+            document.querySelector("a[href='#alarms']").textContent,
+            document.querySelectorAll(".alarm").length,
+        ]""")
+        assert link == f"Alarms {count - 6 + 9}", (link, count)
+        photograph(page, "alarms", full_page=False)
+
+
+@check
+def the_unusual_member_of_a_group_comes_first(page: Page) -> None:
+    with start(page, "billing", "25"):
+        members = cell(row(page, "web", "Groups"), "members")
+        expect(members).to_contain_text("and 5 more")
+        expect(members.locator("div div").first).to_contain_text("10.1.0.2:8080 = draining")
+
+
+def expect_below_header(page: Page, title: str) -> None:
+    heading = page.get_by_role("heading", name=title)
+    expect(heading).to_be_in_viewport(ratio=1)
+    bottom = page.locator("header").evaluate("it => it.getBoundingClientRect().bottom")
+    assert bottom <= top(heading), "the header covers the heading"
+
+
+@check
+def a_link_opens_at_its_section(page: Page) -> None:
+    page.set_viewport_size(SIZES["narrow"])
+    with start(page):
+        expect(section(page, "Queues")).to_be_visible()
+        url = page.url
+        page.goto("about:blank")
+        page.goto(f"{url}#queues")
+        expect_below_header(page, "Queues")
+        # A later refresh does not return to the section.
+        page.evaluate("scrollTo(0, 0)")
+        wait_for_refresh(page)
+        assert page.evaluate("scrollY") == 0
+
+
+@check
+def the_view_stays_when_tab_moves_through_the_header(page: Page) -> None:
+    with start(page) as cluster:
+        cluster.crowd()
+        watched = row(page, "batch-50")
+        watched.evaluate("row => row.scrollIntoView({ block: 'center' })")
+        before = top(watched)
+        for _ in range(5):
+            page.keyboard.press("Tab")
+            expect(page.locator("header a:focus")).to_have_count(1)
+            assert abs(top(watched) - before) <= 1, f"it has moved from {before} to {top(watched)}"
+
+
+@check
+def the_clock_of_the_browser_makes_nothing_overdue(page: Page) -> None:
+    with start(page):
+        due = cell(row(page, "billing", "Schedules"), "next")
+        expect(due).to_contain_text(re.compile("^in |^now"))
+        for hours in 2, -2:
+            page.clock.set_system_time(time.time() + hours * 3600)
+            page.reload()
+            expect(due).to_have_text(re.compile(r"^(in \d+ s|in [1-6]?\d min|now)$"))
+
+        overview = page.request.get(f"{page.url}.json").json()
+        overview["schedules"][0]["next_due_ms"] = overview["now_ms"] - 300_000
+        page.route("**/overview.json", lambda route: route.fulfill(json=overview))
+        expect(due).to_have_text("5 min overdue")
 
 
 def expect_true_hold_time(page: Page, since: float) -> None:

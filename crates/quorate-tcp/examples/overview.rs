@@ -11,9 +11,15 @@
 //! | line | effect |
 //! |---|---|
 //! | `stop N`, `crash N`, `start N` | ends or starts the member 0, 1 or 2 |
-//! | `lock NAME` | holds a lock, or waits for it |
+//! | `scope PREFIX` | puts the keys, locks and queues of the next lines into a scope |
+//! | `fill PREFIX` | adds 60,000 keys |
+//! | `lock NAME`, `campaign NAME` | holds a lock or leads an election, or waits for that |
 //! | `enqueue QUEUE` | adds a job |
 //! | `fail QUEUE` | adds a job that has failed, and waits for its retry |
+//! | `reject QUEUE` | adds a dead job |
+//! | `backlog QUEUE` | adds 50 jobs, and a worker whose attempts fail after 3 seconds |
+//! | `connect ADDRESS [VERSION]` | connects a client with the name `worker` |
+//! | `hold REASON` | opens a separate replica that is held unready, and prints its dashboard |
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "a program, for a terminal")]
 
 use std::future::pending;
@@ -22,8 +28,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use quorate::client::{LocalConnector, connect};
 use quorate::schedule::Schedule;
-use quorate::{Access, LocalCluster, Store};
-use quorate_tcp::{http, serve_clients_without_tls};
+use quorate::{Access, LocalCluster, Op, Store};
+use quorate_tcp::{Replica, ReplicaSettings, http, serve_clients_without_tls};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -65,21 +71,23 @@ async fn run_input(cluster: &LocalCluster, http: http::HttpListener) -> anyhow::
     let address = http.dashboard_addr();
     let mut http = Some(http);
     // This client reconnects, so its locks outlast a restart of the members.
-    let store = cluster.client("shop", Access::all()).await?;
-    let session = store.session(HOUR).await?;
+    let shop = cluster.client("shop", Access::all()).await?;
+    let mut store = shop.clone();
+    let mut session = store.session(HOUR).await?;
+    let mut workers = Vec::new();
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await? {
         match line.split_once(' ').context("a line is a command and its argument")? {
             ("stop", member) => cluster.stop(member.parse()?).await?,
             ("crash", member) => cluster.crash(member.parse()?).await?,
             ("start", member) => cluster.start(member.parse()?).await?,
-            ("lock", name) => {
-                let acquire = store.lock(name).acquire().session(&session);
-                tokio::spawn(async move {
-                    let _guard = acquire.await;
-                    pending::<()>().await;
-                });
+            ("scope", prefix) => {
+                store = shop.scoped(prefix);
+                session = store.session(HOUR).await?;
             }
+            ("fill", prefix) => fill(&store, prefix).await?,
+            ("lock", name) => keep(store.lock(name).acquire().session(&session)),
+            ("campaign", name) => keep(store.election(name).campaign("").session(&session)),
             ("enqueue", queue) => {
                 store.queue(queue).enqueue("").await?;
             }
@@ -90,6 +98,14 @@ async fn run_input(cluster: &LocalCluster, http: http::HttpListener) -> anyhow::
                     queue.work(async |_| Err("the mail server is down")).backoff(HOUR, HOUR).await
                 });
             }
+            ("reject", queue) => {
+                let queue = store.queue(queue);
+                queue.enqueue("").await?;
+                queue.claim().session(&session).await?.reject("no such order").await?;
+            }
+            ("backlog", queue) => keep(fail_slowly(store.queue(queue))),
+            ("connect", arguments) => workers.push(connect_worker(cluster, arguments).await?),
+            ("hold", reason) => hold_replica(reason).await?,
             _ => bail!("unknown command: {line}"),
         }
         if !cluster.running().contains(&0) {
@@ -99,6 +115,61 @@ async fn run_input(cluster: &LocalCluster, http: http::HttpListener) -> anyhow::
         }
         println!("done");
     }
+    Ok(())
+}
+
+/// Runs a call in the background, and keeps its result.
+fn keep(call: impl Future<Output: Send> + Send + 'static) {
+    tokio::spawn(async move {
+        let _result = call.await;
+        pending::<()>().await;
+    });
+}
+
+async fn fill(store: &Store, prefix: &str) -> quorate::Result<()> {
+    for first in (0..60_000).step_by(100) {
+        let puts = (first..first + 100).map(|number| Op::put(format!("{prefix}{number}"), ""));
+        store.txn().then(Vec::from_iter(puts)).await?;
+    }
+    Ok(())
+}
+
+async fn fail_slowly(queue: quorate::queue::Queue) -> quorate::Result<()> {
+    for _ in 0..50 {
+        queue.enqueue("").await?;
+    }
+    let fail = async |_| {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        Err("the request has timed out")
+    };
+    queue.work(fail).await
+}
+
+async fn connect_worker(cluster: &LocalCluster, arguments: &str) -> quorate::Result<Store> {
+    let (address, version) = arguments.split_once(' ').unzip();
+    let address = address.unwrap_or(arguments).to_owned();
+    let server = cluster.node(0)?.client_server();
+    let connector =
+        LocalConnector::new(move || server.accept_from("worker", &address, Access::all()));
+    match version {
+        Some(version) => connect(connector.application_version(version)).await,
+        None => connect(connector).await,
+    }
+}
+
+async fn hold_replica(reason: &str) -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut settings = ReplicaSettings::dev(folder.path().join("replica"));
+    let free_port = Some("127.0.0.1:0".parse()?);
+    settings.listen_clients = free_port;
+    settings.listen_probes = free_port;
+    settings.listen_dashboard = free_port;
+    settings.handle_signals = false;
+    let replica = Replica::open(settings).await?;
+    let hold = replica.hold_readiness(reason);
+    replica.node().wait_ready(HOUR).await?;
+    println!("{}", replica.http_listener().dashboard_url());
+    keep(async move { (replica.run::<quorate::Error>(()).await, hold, folder) });
     Ok(())
 }
 

@@ -126,7 +126,9 @@ async fn overview_json(State(OverviewCache { monitor, last }): State<OverviewCac
             return cached.json.clone();
         }
         let json = match monitor.overview().await {
-            Ok(overview) => to_json(&overview).map_err(|error| error.to_string()),
+            Ok(overview) => {
+                to_json(&overview, monitor.wall_time_ms()).map_err(|error| error.to_string())
+            }
             Err(error) => Err(error.to_string()),
         };
         let expires_at = Instant::now() + OVERVIEW_LIFETIME;
@@ -144,9 +146,11 @@ fn unavailable(reason: String) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
-/// Encodes an overview, and adds to each queue the arguments for the commands of the page.
-fn to_json(overview: &Overview) -> serde_json::Result<Bytes> {
+/// Encodes an overview, and adds the time and the arguments for the commands of the page.
+fn to_json(overview: &Overview, now_ms: u64) -> serde_json::Result<Bytes> {
     let mut json = serde_json::to_value(overview)?;
+    // The clock of a browser can be wrong, so the page compares due times with this one.
+    json["now_ms"] = now_ms.into();
     for (position, queue) in overview.queues.iter().enumerate() {
         json["queues"][position]["cli_arguments"] = queue.cli_arguments().into();
     }

@@ -18,19 +18,22 @@
  * @typedef {Owner & { name: string, value: string | number[], value_bytes: number }} GroupMember
  * @typedef {{ name: string, member_count: number, members: GroupMember[] }} Group
  * @typedef {{ name: string, count: number, workers: Record<string, number[]> }} Shards
- * @typedef {{ name: string, connections: number, addresses: string[] }} Connections
+ * @typedef {{ address: string | null, application_version: string | null }} Connection
+ * @typedef {{ name: string, connections: number, versions: Connection[] }} Connections
  * @typedef {{ name: string, role: string, is_raft_leader: boolean, zone: string | null,
  *   voter_priority: number, application_version: string | null, address: string,
  *   lag: number | null, obstacle: string | null }} Member
  * @typedef {{ name: string, application_version: string, count: number }} ClientVersion
- * @typedef {{ problem: string, remedy: string }} Alarm
+ * @typedef {{ problem: string, remedy: string,
+ *   unlisted?: { count: number, is_lower_bound: boolean } }} Alarm
  * @typedef {{ name: string, cluster: string, state: string, term: number, is_ready: boolean,
  *   is_stalled: boolean, data_age: Duration | null, quota_bytes: number, members: Member[],
  *   client_versions: ClientVersion[], alarms: Alarm[],
  *   store: { keys: number, leases: number, revision: number | bigint,
  *   live_bytes: number, history_bytes: number } }} NodeSummary
  * @typedef {{ node: NodeSummary, locks: WaitQueue[], queues: Queue[], schedules: Schedule[],
- *   groups: Group[], shards: Shards[], clients: Connections[], omitted: string[] }} Overview
+ *   groups: Group[], shards: Shards[], clients: Connections[], omitted: string[],
+ *   now_ms: number }} Overview
  */
 
 /** @typedef {Node | string | null | Content[]} Content */
@@ -42,6 +45,7 @@
  * @property {string} [heading] The heading, if it is longer than the title of the link.
  * @property {string} command The command that lists all items.
  * @property {T[]} items
+ * @property {boolean} [isPartial] Whether the member may have left items out.
  * @property {Record<string, (item: T) => Content>} columns The columns after the name.
  * @property {(item: T) => number} [rank] Items with a higher rank come first.
  * @property {(item: T) => number} [since] Within a rank, a cut list keeps the lowest numbers.
@@ -81,6 +85,8 @@ function element(tag, attributes, ...content) {
 const number = (value) => value.toLocaleString("en-US");
 /** @type {(count: number, noun: string) => string} */
 const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+/** @type {(count: number, isLowerBound?: boolean) => string} */
+const total = (count, isLowerBound) => `${number(count)}${isLowerBound ? "+" : ""}`;
 /** @param {Content[]} content */
 const faint = (...content) => element("p", { class: "faint" }, content);
 /** @param {Content} content */
@@ -149,7 +155,7 @@ function table(list) {
   const head = element("tr", {}, columns.map(([label]) => element("th", {}, label)));
   return element(
     "section",
-    { id: title.toLowerCase(), "data-key": title, "data-count": number(items.length) },
+    { id: title.toLowerCase(), "data-key": title, "data-count": total(items.length, list.isPartial) },
     element("h2", {}, list.heading ?? title),
     element("table", {}, element("thead", {}, head), rows),
     more(items.length - shown.length, list.command),
@@ -173,7 +179,8 @@ function workers(queue) {
 /** @param {Queue} queue */
 function errorsCommand({ cli_arguments, dead, retrying }) {
   if (!dead && !retrying) return null;
-  const state = dead && retrying ? "" : ` --state ${dead ? "dead" : "delayed"}`;
+  // A job that is retried can be in any state.
+  const state = retrying ? "" : " --state dead";
   return ["See the errors: ", code(`quorate queues list ${cli_arguments}${state}`)];
 }
 
@@ -207,6 +214,18 @@ function groupMembers({ members, member_count }) {
   return firstLines(lines, member_count, "quorate groups", members.length);
 }
 
+/** @param {Connections} client */
+function connections({ versions, connections: count }) {
+  const lines = versions.map(({ address, application_version }) => [
+    address && [word(address), " "],
+    word("version ", application_version ?? "none"),
+  ]);
+  return firstLines(lines, count, "quorate clients", versions.length);
+}
+
+/** @param {unknown[]} values */
+const areMixed = (values) => new Set(values).size > 1;
+
 /**
  * Returns "0–3, 7" for [0, 1, 2, 3, 7].
  * @param {number[]} indexes
@@ -220,16 +239,16 @@ function runs(indexes) {
 /** @param {Shards} set */
 const unowned = (set) => set.count - Object.values(set.workers).flat().length;
 
-/** @param {Schedule} schedule */
-const isOverdue = ({ is_paused, next_due_ms }) =>
-  !is_paused && next_due_ms !== null && next_due_ms < Date.now() - 60_000;
+/** @type {(schedule: Schedule, now_ms: number) => boolean} */
+const isOverdue = ({ is_paused, next_due_ms }, now_ms) =>
+  !is_paused && next_due_ms !== null && next_due_ms < now_ms - 60_000;
 
-/** @param {Schedule} schedule */
-function nextRun(schedule) {
+/** @type {(schedule: Schedule, now_ms: number) => Content} */
+function nextRun(schedule, now_ms) {
   if (schedule.is_paused) return "paused";
   if (schedule.next_due_ms === null) return null;
-  const seconds = (schedule.next_due_ms - Date.now()) / 1000;
-  if (isOverdue(schedule)) return bad(`${span(-seconds)} overdue`);
+  const seconds = (schedule.next_due_ms - now_ms) / 1000;
+  if (isOverdue(schedule, now_ms)) return bad(`${span(-seconds)} overdue`);
   return seconds < 1 ? "now" : `in ${span(seconds)}`;
 }
 
@@ -240,7 +259,9 @@ function alarms(all) {
     const parts = remedy.split("`").map((text, at) => (at % 2 ? code(text) : text));
     return element("p", { class: "alarm" }, element("strong", {}, problem), parts);
   });
-  const attributes = { id: "alarms", "data-key": "Alarms", "data-count": number(all.length) };
+  const count = all.reduce((sum, it) => sum + (it.unlisted?.count ?? 1), 0);
+  const isLowerBound = all.some((it) => it.unlisted?.is_lower_bound);
+  const attributes = { id: "alarms", "data-key": "Alarms", "data-count": total(count, isLowerBound) };
   return element("div", attributes, boxes);
 }
 
@@ -266,12 +287,13 @@ function omissions(omitted) {
     "div",
     { id: "omitted", "data-key": "Not searched" },
     omitted.map((keys) => faint(`Not searched: ${keys}.`)),
-    faint("These commands search all keys:", commands.map((it) => [" ", word(code(`quorate ${it}`))])),
+    faint("These commands list more:", commands.map((it) => [" ", word(code(`quorate ${it}`))])),
   );
 }
 
 /** @param {Overview} overview */
-function buildMain({ node, locks, queues, schedules, groups, shards, clients, omitted }) {
+function buildMain({ node, locks, queues, schedules, groups, shards, clients, omitted, now_ms }) {
+  const isPartial = omitted.length > 0;
   /** @param {WaitQueue} lock */
   const since = (lock) => lock.holders[0]?.token ?? 0;
   return element(
@@ -298,6 +320,7 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
       title: "Elections",
       command: "quorate locks",
       items: locks.filter((it) => it.kind === "election"),
+      isPartial,
       since,
       columns: { leader: (it) => contenders(it.holders), waiting: (it) => contenders(it.waiters) },
     }),
@@ -305,6 +328,7 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
       title: "Locks",
       command: "quorate locks",
       items: locks.filter((it) => it.kind !== "election"),
+      isPartial,
       rank: (it) => Number(it.waiters.length > 0),
       since,
       columns: {
@@ -317,6 +341,7 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
       title: "Queues",
       command: "quorate queues",
       items: queues.map((it) => ({ ...it, name: it.scope + it.name })),
+      isPartial,
       rank: (it) => (it.dead || it.retrying ? 2 : Number(isAbandoned(it))),
       tag: (it) => (it.is_paused ? [" ", element("span", { class: "tag" }, "paused")] : null),
       note: errorsCommand,
@@ -324,10 +349,10 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
         workers,
         ready: (it) => number(it.ready),
         claimed: (it) => number(it.claimed),
-        delayed: (it) =>
-          word(number(it.delayed), it.retrying ? bad(` (${number(it.retrying)} to retry)`) : null),
+        delayed: (it) => number(it.delayed),
         blocked: (it) =>
           word(number(it.blocked), it.ordering_keys ? ` (${counted(it.ordering_keys, "key")})` : null),
+        retrying: (it) => (it.retrying ? bad(number(it.retrying)) : "0"),
         dead: (it) => (it.dead ? bad(number(it.dead)) : "0"),
         // The age of a job does not count the whole of an outage.
         oldest: (it) =>
@@ -338,11 +363,12 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
       title: "Schedules",
       command: "quorate schedules",
       items: schedules,
-      rank: (it) => Number(isOverdue(it)),
+      isPartial,
+      rank: (it) => Number(isOverdue(it, now_ms)),
       columns: {
         timing: (it) => word(it.timing),
         queue: (it) => word(it.queue),
-        next: nextRun,
+        next: (it) => nextRun(it, now_ms),
         runs: (it) => number(it.runs),
         skipped: (it) => number(it.skipped),
       },
@@ -351,12 +377,14 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
       title: "Groups",
       command: "quorate groups",
       items: groups,
+      isPartial,
       columns: { size: (it) => number(it.member_count), members: groupMembers },
     }),
     table({
       title: "Shards",
       command: "quorate shards",
       items: shards,
+      isPartial,
       rank: (it) => Number(unowned(it) > 0),
       columns: {
         count: (it) => number(it.count),
@@ -371,13 +399,8 @@ function buildMain({ node, locks, queues, schedules, groups, shards, clients, om
       heading: `Clients of ${node.name}`,
       command: "quorate clients",
       items: clients,
-      columns: {
-        connections: (it) => number(it.connections),
-        from: ({ addresses, connections }) =>
-          addresses.length
-            ? firstLines(addresses.map((it) => word(it)), connections, "quorate clients")
-            : null,
-      },
+      rank: (it) => Number(areMixed(it.versions.map((link) => link.application_version))),
+      columns: { connections: (it) => number(it.connections), from: connections },
     }),
     table({
       title: "Versions",
@@ -487,6 +510,7 @@ let last = null;
 /** @param {Overview} overview */
 function showOverview(overview) {
   const { name, is_ready, is_stalled, data_age, alarms } = overview.node;
+  const isFirst = last === null;
   last = { name, currentAt: Date.now() - 1000 * (data_age?.secs ?? 0) };
   const readiness = is_stalled ? "cannot write" : "is ready";
   keepView(() => {
@@ -501,6 +525,11 @@ function showOverview(overview) {
         : `A quorum has confirmed this data at ${new Date().toLocaleTimeString()}.`,
     });
   });
+  // The browser has looked for the target of the link before the page had any.
+  if (isFirst) {
+    measureHeader();
+    document.getElementById(location.hash.slice(1))?.scrollIntoView();
+  }
 }
 
 /** @param {Content} reason */
@@ -557,8 +586,10 @@ async function refresh() {
   }
 }
 
-// A link must not leave its target behind the header.
-new ResizeObserver(() => {
-  document.documentElement.style.scrollPaddingTop = `${header.offsetHeight + 8}px`;
-}).observe(header);
+/** Lets the styles keep the target of a link below the header. */
+function measureHeader() {
+  document.documentElement.style.setProperty("--header-height", `${header.offsetHeight}px`);
+}
+
+new ResizeObserver(measureHeader).observe(header);
 refresh();

@@ -56,6 +56,8 @@ impl ApplicationVersion {
 
         let bare = text.strip_prefix(['v', 'V']).unwrap_or(text);
         let (numbers, suffix) = bare.split_at(bare.find(['-', '+']).unwrap_or(bare.len()));
+        // Count the digits as they are typed, because a hash can begin with zeros.
+        let major_digits = numbers.find('.').unwrap_or(numbers.len());
         let unpadded = |part: &str| part.parse().map_or(part.to_owned(), |n: u64| n.to_string());
         let mut numbers = Vec::from_iter(numbers.split('.').map(unpadded));
         numbers.resize(numbers.len().max(3), "0".to_owned());
@@ -65,7 +67,7 @@ impl ApplicationVersion {
             format!("{subject} is {text:?}: {cause}: use a semantic version, such as 1.2.0")
         })?;
         check_length(complete.len())?;
-        match find_wrong_order(&version) {
+        match find_wrong_order(&version, major_digits) {
             Some(problem) => Err(format!("{subject} is {text:?}: {problem}")),
             None => Ok(Self(version)),
         }
@@ -104,7 +106,7 @@ impl ApplicationVersion {
             identifier.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit())
         });
         Precedence {
-            has_order: !may_be_hash(*major),
+            has_order: major.to_string().len() < HASH_DIGITS,
             numbers: [*major, *minor, *patch],
             is_release: pre.is_empty(),
             pre_release: runs.map(PreReleasePart::new).collect(),
@@ -123,7 +125,7 @@ impl PreReleasePart {
 }
 
 /// Returns why the order of `version` is not the one that its author expects, and what to write.
-fn find_wrong_order(version: &semver::Version) -> Option<&'static str> {
+fn find_wrong_order(version: &semver::Version, major_digits: usize) -> Option<&'static str> {
     let words = Vec::from_iter(version.pre.split(['.', '-']));
     let is_number = |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_digit());
     let is_hex = |word: &str| word.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -138,7 +140,7 @@ fn find_wrong_order(version: &semver::Version) -> Option<&'static str> {
         digits.len() >= HASH_DIGITS && is_hex(digits) && has_digit && !is_number(word)
     };
 
-    if may_be_hash(version.major) {
+    if major_digits >= HASH_DIGITS {
         Some(
             "such a long number can be a hash, which has no order: write a hash after a version, \
              as in 1.2.0+abc1234, and a date with dots, as in 2027.1.9",
@@ -158,10 +160,6 @@ fn find_wrong_order(version: &semver::Version) -> Option<&'static str> {
     } else {
         None
     }
-}
-
-fn may_be_hash(major: u64) -> bool {
-    major.to_string().len() >= HASH_DIGITS
 }
 
 impl Ord for ApplicationVersion {

@@ -48,6 +48,7 @@ fn a_version_without_an_order_is_refused_with_what_to_write() -> Result<()> {
         ("v1.2.0-dirty", "1.2.1-dev.5+gabc1234"),
         ("1.2.0-f00ba47", "1.2.0+abc1234"),
         ("4815162", "1.2.0+abc1234"),
+        ("0481516", "1.2.0+abc1234"),
     ] {
         let error = Config::new("a", "a").application_version(typed).validate().unwrap_err();
         assert_says(&error, advice);

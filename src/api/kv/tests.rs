@@ -166,8 +166,7 @@ fn a_read_sees_what_was_written_before_its_round_ended() {
     assert_eq!(response.header.revision, rev(5));
 }
 
-/// SEL-7, INV-3: the read returns the state at the requested revision, and the header has the
-/// current one.
+/// SEL-7, INV-3: the read returns the state at the requested revision, which is in its header.
 #[test]
 fn a_read_has_its_own_revision_and_the_current_one() {
     let (_, store) = filled();

@@ -5,7 +5,7 @@
 //!
 //! A put stores exactly its value. A change of a record edits the stored JSON instead (`edit/`), so
 //! the fields that the type does not know survive. Each change has read the bytes that it edits,
-//! and its commit checks that they are still stored.
+//! so it needs no read of its own.
 
 mod cache;
 mod edit;
@@ -210,11 +210,15 @@ fn recode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<S
 ///   the `tag` of an enum stay when its variant changes.
 /// - In an array, an unchanged element keeps its unknown fields wherever it moves, and so does an
 ///   element that is changed in place. A new element in the place of an old one counts as a change.
+/// - If the same edit adds or removes elements beside a changed one, or in a set, the first field
+///   that differs in all elements identifies it. So declare an id first.
 /// - The result decodes to the new value. So the old name of a field with an `alias` goes.
 ///
 /// An edit never fails because of an unknown part. It drops the part and logs a warning if the
 /// result would not decode to the new value, or if it cannot identify the part's element. That can
-/// happen if one edit both changes and moves elements. A map with ids as keys avoids it.
+/// happen if one edit both changes and moves elements, or removes one of several neighbors that the
+/// type cannot tell apart. An unknown variant is then stored as the variant that has caught it. A
+/// map with ids as keys avoids all this.
 pub struct TypedStore<T, C = Json> {
     store: Store,
     codec: Arc<C>,

@@ -163,6 +163,44 @@ async fn generated_edits_of_two_versions_lose_nothing() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// HLP-25. Such an edit can lose unknown fields, but never gives them to another shard.
+#[tokio::test]
+async fn several_changes_in_one_edit_mix_up_no_tokens() -> anyhow::Result<()> {
+    let (_cluster, store) = Via::Node.open_single();
+    let shard = |id: u32| {
+        let extra = NewExtra { token: Some(id.into()), days: 0 };
+        Shard { id, node: Some(id), state: NewState::Paused, extra }
+    };
+    let mut kept = 0;
+    for seed in 0..repetitions(4000) {
+        let mut rng = Rng::with_seed(seed);
+        let list = (0..rng.u32(1..5)).map(shard).collect();
+        store.typed::<NewTenant>().put("k", NewTenant { list, ..NewTenant::default() }).await?;
+        let change = |tenant: &mut OldTenant| {
+            let mut rng = rng.clone();
+            for id in 10..14 {
+                change_shared(tenant, id, rng.fork());
+            }
+            if rng.bool() {
+                tenant.list.iter_mut().zip(0..).for_each(|(shard, rank)| shard.node = Some(rank));
+            }
+        };
+        store.typed::<OldTenant>().update("k", change).await?;
+
+        let stored = store.get("k").await?.kv.unwrap();
+        let stored: serde_json::Value = serde_json::from_slice(stored.value())?;
+        // A new shard in the place of an old one counts as a change of it.
+        for shard in stored["list"].as_array().unwrap() {
+            if shard["id"].as_u64() < Some(10) && !shard["token"].is_null() {
+                assert_eq!(shard["token"], shard["id"], "seed {seed}");
+                kept += 1;
+            }
+        }
+    }
+    assert!(kept > repetitions(4000), "only {kept} tokens are left");
+    Ok(())
+}
+
 #[test]
 fn the_check_accepts_new_fields_and_variants() -> anyhow::Result<()> {
     let mut old = [OldTenant::default(), OldTenant::default()];

@@ -215,7 +215,7 @@ fn an_element_never_receives_the_unknown_fields_of_another() {
         Vec<Point>: LIST, |list| *list = vec![list[0], NEW, Point { n: 5, ..list[1] }] =>
             Silently(r#"[{"id":1,"n":0,"x":1},{"id":3,"n":0},{"id":2,"n":5,"x":2}]"#);
         Vec<Point>: LIST, |list| *list = vec![Point { id: 2, n: 5 }, Point { id: 1, n: 5 }] =>
-            Warning(r#"[{"id":2,"n":5},{"id":1,"n":5}]"#);
+            Silently(r#"[{"id":2,"n":5,"x":2},{"id":1,"n":5,"x":1}]"#);
         Vec<Point>: LIST, |list| *list = vec![NEW] => Warning(r#"[{"id":3,"n":0}]"#);
         Vec<Point>: TWINS, |list| list[0].n = 5 =>
             Silently(r#"[{"id":1,"n":5,"x":1},{"id":1,"n":0,"x":2}]"#);
@@ -224,6 +224,104 @@ fn an_element_never_receives_the_unknown_fields_of_another() {
             Silently(r#"[{"id":1,"n":0,"x":1}]"#);
         BTreeSet<Point>: r#"[{"id":2,"n":0,"x":2},{"id":1,"n":0,"x":1}]"#,
             |set| set.retain(|point| point.id == 2) => Silently(r#"[{"id":2,"n":0,"x":2}]"#);
+    }
+}
+
+#[test]
+fn only_the_first_distinct_field_identifies_a_changed_element() {
+    const RANKED: &str = r#"[{"id":1,"n":1,"x":1},{"id":2,"n":2,"x":2}]"#;
+    let point = |id, n| Point { id, n };
+    check_cases! {
+        Vec<Point>: RANKED, |list| list.iter_mut().for_each(|point| point.n += 1) =>
+            Silently(r#"[{"id":1,"n":2,"x":1},{"id":2,"n":3,"x":2}]"#);
+        Vec<Point>: RANKED, |list| *list = vec![point(2, 1), point(1, 2)] =>
+            Warning(r#"[{"id":2,"n":1},{"id":1,"n":2}]"#);
+        Vec<Point>: RANKED, |list| *list = vec![point(2, 1), point(3, 2)] =>
+            Warning(r#"[{"id":2,"n":1},{"id":3,"n":2}]"#);
+        Vec<Point>: RANKED, |list| *list = vec![point(3, 1)] => Warning(r#"[{"id":3,"n":1}]"#);
+        Vec<Point>: r#"[{"id":1,"n":0,"x":1}]"#, |list| *list = vec![point(1, 1), point(2, 0)] =>
+            Silently(r#"[{"id":1,"n":1,"x":1},{"id":2,"n":0}]"#);
+        Vec<Point>: r#"[{"id":1,"n":0,"x":1},{"id":2,"n":0,"x":2},{"id":3,"n":0,"x":3}]"#,
+            |list| *list = vec![point(2, 1)] => Silently(r#"[{"id":2,"n":1,"x":2}]"#);
+    }
+}
+
+#[test]
+fn moved_elements_that_look_alike_keep_their_own_parts() {
+    check_cases! {
+        Vec<Pair<Vec<u8>, ()>>: r#"[{"a":[1,2],"b":null,"x":1},{"a":[2,1],"b":null,"x":2}]"#,
+            |list| list.reverse() =>
+            Silently(r#"[{"a":[2,1],"b":null,"x":2},{"a":[1,2],"b":null,"x":1}]"#);
+        Vec<State>: r#"["Running","Paused","Stopped"]"#, |list| list.rotate_left(1) =>
+            Silently(r#"["Paused","Stopped","Running"]"#);
+    }
+}
+
+/// Each decoding gives a `HashSet` another order, so the cases are repeated.
+#[test]
+fn an_edit_of_a_set_does_not_depend_on_its_order() {
+    #[derive(PartialEq, Eq, Hash, Serialize, Deserialize)]
+    struct Defaulted {
+        id: u32,
+        #[serde(default)]
+        n: u32,
+    }
+
+    fn check<T: Serialize + DeserializeOwned>(
+        store: &Store,
+        stored: &str,
+        change: impl Fn(&mut T),
+        expected: &[&str],
+    ) {
+        for _ in 0..20 {
+            store.put("k", stored).wait().unwrap();
+            store.typed::<T>().update("k", &change).wait().unwrap();
+            let written: Vec<serde_json::Value> = serde_json::from_str(&text(store, "k")).unwrap();
+            let mut written = Vec::from_iter(written.iter().map(ToString::to_string));
+            written.sort();
+            assert_eq!(written, expected);
+        }
+    }
+
+    const POINTS: &str = r#"[{"id":1,"n":0,"x":1},{"id":3,"n":0,"x":3}]"#;
+    const OTHER: &str = r#"{"id":3,"n":0,"x":3}"#;
+    let (_cluster, store) = Via::Node.open_single();
+    for (new, expected) in [
+        (Point { id: 2, n: 0 }, r#"{"id":2,"n":0}"#),
+        (Point { id: 1, n: 5 }, r#"{"id":1,"n":5,"x":1}"#),
+    ] {
+        let old = Point { id: 1, n: 0 };
+        let hashed = |set: &mut HashSet<Point>| assert!(set.remove(&old) && set.insert(new));
+        check(&store, POINTS, hashed, &[expected, OTHER]);
+        let sorted = |set: &mut BTreeSet<Point>| assert!(set.remove(&old) && set.insert(new));
+        check(&store, POINTS, sorted, &[expected, OTHER]);
+    }
+
+    let reroute = |set: &mut HashSet<Vec<u8>>| {
+        assert!(set.remove(&vec![3, 2, 1]) && set.insert(vec![2, 1, 3]));
+    };
+    check(&store, "[[1,2,3],[3,2,1]]", reroute, &["[1,2,3]", "[2,1,3]"]);
+
+    let filled = [r#"{"id":1,"n":0}"#, r#"{"id":2,"n":0}"#, r#"{"id":3,"n":7}"#];
+    let stored = r#"[{"id":1},{"id":2},{"id":3,"n":7}]"#;
+    check(&store, stored, |_: &mut HashSet<Defaulted>| (), &filled);
+}
+
+#[test]
+fn the_elements_that_a_type_skips_stay() {
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(from = "Vec<serde_json::Value>")]
+    struct Numbers(Vec<u64>);
+
+    impl From<Vec<serde_json::Value>> for Numbers {
+        fn from(values: Vec<serde_json::Value>) -> Self {
+            Self(values.iter().filter_map(serde_json::Value::as_u64).collect())
+        }
+    }
+
+    check_cases! {
+        Numbers: r#"["x"]"#, |_| () => Silently(r#"["x"]"#);
+        Numbers: r#"["x",1]"#, |numbers| numbers.0.push(2) => Silently(r#"[1,2,"x"]"#);
     }
 }
 
@@ -379,7 +477,19 @@ fn a_type_that_encodes_differently_each_time_keeps_unknown_fields() {
         NEXT.fetch_add(1, Ordering::Relaxed)
     }
 
+    #[derive(Serialize, Deserialize)]
+    struct NeverEqual {
+        #[serde(skip_deserializing, default = "next_id")]
+        seen: u64,
+        totals: BTreeMap<State, u32>,
+    }
+
     let (_cluster, store) = Via::Node.open_single();
+    store.put("k", r#"{"seen":0,"totals":{"Paused":1},"x":1}"#).wait().unwrap();
+    store.typed::<NeverEqual>().update("k", |value| value.totals.clear()).wait().unwrap();
+    assert_eq!(text(&store, "k"), r#"{"seen":0,"totals":{},"x":1}"#);
+
+    store.delete("k").wait().unwrap();
     store.put("k", r#"{"tags":[1,2,3,4,5,6,7,8],"x":1}"#).wait().unwrap();
     for _ in 0..2 {
         let id = store.typed::<Unstable>().update("k", |_| ()).wait().unwrap().value.unwrap().id;

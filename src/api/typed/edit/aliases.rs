@@ -40,14 +40,20 @@ impl Aliases {
         for mismatch in mismatches {
             groups.entry(mismatch.missing.keys().collect()).or_default().push(mismatch);
         }
+
+        // A struct refuses a field that appears twice, also under an alias. A map does not.
+        let maps = prober.accepted(&Vec::from_iter(groups.values()), |groups| {
+            let missing =
+                groups.iter().copied().flatten().flat_map(|object| object.missing.values());
+            read.splice(missing.map(|member| insert(member, member)))
+        });
+        let entries = maps.into_iter().flatten().flat_map(|map| map.missing.values());
+        self.map_entries.extend(entries.map(|entry| entry.value.id()));
+
         for (missing_names, objects) in groups {
-            // A struct refuses a field that appears twice, also under an alias. A map does not.
-            let missing = objects.iter().flat_map(|object| object.missing.values());
-            if prober.accepts(&read.splice(missing.clone().map(|member| insert(member, member)))) {
-                self.map_entries.extend(missing.map(|member| member.value.id()));
+            if self.map_entries.contains(&objects[0].missing[missing_names[0]].value.id()) {
                 continue;
             }
-
             let mut extra = BTreeMap::<&String, Vec<_>>::new();
             for object in objects {
                 for (name, member) in &object.extra {
@@ -63,11 +69,14 @@ impl Aliases {
             }
 
             for uses in extra.values() {
+                if prober.is_exhausted() {
+                    return;
+                }
                 let new_name = missing_names.iter().find(|&&name| {
                     let rename = |(old, missing): &(&JsonMember<'a>, &JsonMembers<'a>)| {
                         (missing[name].name, old.name.to_owned())
                     };
-                    prober.accepts(&read.splice(uses.iter().map(rename)))
+                    !prober.is_exhausted() && prober.accepts(&read.splice(uses.iter().map(rename)))
                 });
                 let Some(&new_name) = new_name else { continue };
                 self.new_names

@@ -2,8 +2,14 @@
 //!
 //! A wrong match gives one element the unknown fields of another, such as its token. So an element
 //! that could have several origins has none.
+//!
+//! The *key* of an element is its first string or number whose field differs in all elements, such
+//! as an id. A changed element has an origin if it keeps its key or its place, and nothing else
+//! points to another element.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use twox_hash::XxHash3_64;
 
@@ -12,10 +18,21 @@ use super::text::JsonText;
 /// For each element of an array, the index of the same element in the earlier array.
 pub(super) type Origins = Vec<Option<usize>>;
 
+/// What the place of an element in its array means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ElementPlaces {
+    /// The caller has chosen the places, so a changed element stays between its neighbors.
+    List,
+    /// A set has chosen them, so only keys count.
+    Set,
+    /// The type has decoded the elements, and may have kept their places.
+    Decoded,
+}
+
 /// A value without parts, and the names that lead to it from its element.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct JsonLeaf<'a> {
-    path_hash: u64,
+    pub(super) path_hash: u64,
     text: &'a str,
 }
 
@@ -49,72 +66,126 @@ pub(super) fn stored_origins(stored: &[JsonText<'_>], read: &[JsonText<'_>]) -> 
     for element in arrays.iter_mut().flatten() {
         element.retain(|leaf| paths.iter().all(|paths| paths.contains(&leaf.path_hash)));
     }
-    origins(&arrays[0], &arrays[1], |index| stored[index].text)
+    let mut matching = ElementMatching::new(stored.len(), read.len());
+    matching.pair_equal(&arrays[0], &arrays[1], &|index| stored[index].text);
+    matching.pair_changed(&arrays[0], &arrays[1], ElementPlaces::Decoded);
+    matching.origins
 }
 
-/// Identifies the unchanged elements, and then the elements that have changed in place.
-///
-/// Equal elements of `old` are interchangeable only if they have the same `stored_text`.
-pub(super) fn origins<'a>(
-    old: &[Leaves<'_>],
-    new: &[Leaves<'_>],
-    stored_text: impl Fn(usize) -> &'a str,
-) -> Origins {
-    let mut origins = unmoved(old, new);
-    let mut is_taken = vec![false; old.len()];
-    for &origin in origins.iter().flatten() {
-        is_taken[origin] = true;
+/// The pairs of old and new elements that are identified so far.
+pub(super) struct ElementMatching {
+    pub(super) origins: Origins,
+    /// Whether each old element is an origin.
+    pub(super) is_taken: Vec<bool>,
+}
+
+impl ElementMatching {
+    pub(super) fn new(old_len: usize, new_len: usize) -> Self {
+        Self { origins: vec![None; new_len], is_taken: vec![false; old_len] }
     }
 
-    let mut equal = BTreeMap::<&Leaves<'_>, [Vec<usize>; 2]>::new();
-    for index in (0..old.len()).filter(|&index| !is_taken[index]) {
-        equal.entry(&old[index]).or_default()[0].push(index);
+    /// Returns whether both arrays have an element without a partner.
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.origins.contains(&None) && self.is_taken.contains(&false)
     }
-    for index in (0..new.len()).filter(|&index| origins[index].is_none()) {
-        equal.entry(&new[index]).or_default()[1].push(index);
+
+    fn pair(&mut self, old: usize, new: usize) {
+        if self.origins[new].is_none() && !self.is_taken[old] {
+            self.origins[new] = Some(old);
+            self.is_taken[old] = true;
+        }
     }
-    for [olds, news] in equal.values() {
-        let is_like_first = |&index: &usize| stored_text(index) == stored_text(olds[0]);
-        if olds.len() <= news.len() || olds.iter().all(is_like_first) {
-            for (&old_index, &new_index) in olds.iter().zip(news) {
-                origins[new_index] = Some(old_index);
-                is_taken[old_index] = true;
+
+    /// Pairs equal elements. Old ones are interchangeable only if they have the same `stored_text`.
+    pub(super) fn pair_equal<'a, T: Ord>(
+        &mut self,
+        old: &[T],
+        new: &[T],
+        stored_text: &dyn Fn(usize) -> &'a str,
+    ) {
+        let mut equal = BTreeMap::<&T, [Vec<usize>; 2]>::new();
+        for index in (0..old.len()).filter(|&index| !self.is_taken[index]) {
+            equal.entry(&old[index]).or_default()[0].push(index);
+        }
+        for index in (0..new.len()).filter(|&index| self.origins[index].is_none()) {
+            equal.entry(&new[index]).or_default()[1].push(index);
+        }
+        let unmoved = unmoved(old, new);
+        for [mut olds, mut news] in equal.into_values() {
+            if olds.len() != news.len() {
+                for &index in &news {
+                    if let Some(origin) = unmoved[index] {
+                        self.pair(origin, index);
+                    }
+                }
+                olds.retain(|&index| !self.is_taken[index]);
+                news.retain(|&index| self.origins[index].is_none());
+            }
+            let is_like_first = |&index: &usize| stored_text(index) == stored_text(olds[0]);
+            if olds.len() <= news.len() || olds.iter().all(is_like_first) {
+                for (&old, &new) in olds.iter().zip(&news) {
+                    self.pair(old, new);
+                }
             }
         }
     }
 
-    let links = ElementLinks::new(old, new);
-    let mut start = 0;
-    for run in origins.clone().chunk_by(|one, next| one.is_none() && next.is_none()) {
-        let news = start..start + run.len();
-        start = news.end;
-        if run[0].is_some() {
-            continue;
+    /// Pairs the remaining elements by their keys and their places.
+    pub(super) fn pair_changed(
+        &mut self,
+        old: &[Leaves<'_>],
+        new: &[Leaves<'_>],
+        places: ElementPlaces,
+    ) {
+        if !self.is_incomplete() {
+            return;
         }
-        // The old elements between the same neighbors.
-        let before = news.start.checked_sub(1).and_then(|index| origins[index]);
-        let after = origins.get(news.end).copied().flatten();
-        let olds = before.map_or(0, |index| index + 1)..after.unwrap_or(old.len());
-        if olds.clone().any(|index| is_taken[index]) {
-            continue;
+        let links = ElementLinks::new(old, new);
+        let gaps = if places == ElementPlaces::Set { Vec::new() } else { self.gaps() };
+        if places != ElementPlaces::List {
+            for (old, new) in
+                links.by_key.iter().enumerate().filter_map(|(old, new)| Some((old, (*new)?)))
+            {
+                if links.are_exclusive(old, new) {
+                    self.pair(old, new);
+                }
+            }
         }
-        let from_start = olds.clone().zip(news.clone());
-        for (old_index, new_index) in from_start.chain(olds.clone().rev().zip(news.clone().rev())) {
-            let is_same = if olds.len() == news.len() {
-                links.allow(old_index, new_index)
-            } else {
-                links.prove(old_index, new_index)
-            };
-            if is_same {
-                origins[new_index] = Some(old_index);
+        for [olds, news] in gaps {
+            for old in olds.clone() {
+                let in_place = news.start + (old - olds.start);
+                if let Some(new) = links.by_key[old] {
+                    // A counter can take the value of a neighbor, which key and place outweigh.
+                    if news.contains(&new) && (new == in_place || links.are_exclusive(old, new)) {
+                        self.pair(old, new);
+                    }
+                } else if olds.len() == news.len() && links.are_exclusive(old, in_place) {
+                    self.pair(old, in_place);
+                }
             }
         }
     }
-    origins
+
+    /// Returns the runs of old and of new elements without a partner between the same neighbors.
+    fn gaps(&self) -> Vec<[Range<usize>; 2]> {
+        let mut gaps = Vec::new();
+        let mut start = 0;
+        for run in self.origins.chunk_by(|one, next| one.is_none() && next.is_none()) {
+            let news = start..start + run.len();
+            start = news.end;
+            let before = news.start.checked_sub(1).and_then(|index| self.origins[index]);
+            let after = self.origins.get(news.end).copied().flatten();
+            let olds = before.map_or(0, |index| index + 1)..after.unwrap_or(self.is_taken.len());
+            if run[0].is_none() && !olds.clone().any(|index| self.is_taken[index]) {
+                gaps.push([olds, news]);
+            }
+        }
+        gaps
+    }
 }
 
 /// Identifies the equal elements that have the same distance from the start or from the end.
-fn unmoved(old: &[Leaves<'_>], new: &[Leaves<'_>]) -> Origins {
+fn unmoved<T: Eq>(old: &[T], new: &[T]) -> Origins {
     if old.len() == new.len() {
         return (0..new.len()).map(|index| (old[index] == new[index]).then_some(index)).collect();
     }
@@ -134,41 +205,49 @@ fn unmoved(old: &[Leaves<'_>], new: &[Leaves<'_>]) -> Origins {
     (0..new.len()).map(origin).collect()
 }
 
-/// The pairs of an old and a new element that share a value like an id, which no others have.
+/// The pairs of an old and a new element that have the same value in a field that could be a key.
 struct ElementLinks {
     of_old: Vec<BTreeSet<usize>>,
     of_new: Vec<BTreeSet<usize>>,
+    /// For each old element, the new element with its key.
+    by_key: Vec<Option<usize>>,
 }
 
 impl ElementLinks {
-    fn new(old: &[Leaves<'_>], new: &[Leaves<'_>]) -> Self {
-        let mut owners = BTreeMap::<_, [Vec<usize>; 2]>::new();
-        for (side, array) in [old, new].into_iter().enumerate() {
+    fn new<'a>(old: &[Leaves<'a>], new: &[Leaves<'a>]) -> Self {
+        let mut repeating = BTreeSet::new();
+        let [old_owners, new_owners] = [old, new].map(|array: &[Leaves<'a>]| {
+            let mut owners = BTreeMap::new();
             for (index, element) in array.iter().enumerate() {
                 for leaf in element.iter().filter(|leaf| !leaf.text.starts_with(['t', 'f', 'n'])) {
-                    owners.entry(*leaf).or_default()[side].push(index);
+                    if owners.insert(*leaf, index).is_some() {
+                        repeating.insert(leaf.path_hash);
+                    }
                 }
             }
-        }
+            owners
+        });
+        let mut distinct = Vec::from_iter(old_owners);
+        distinct.retain(|(leaf, _)| !repeating.contains(&leaf.path_hash));
+        // The first field of each element comes last, and so decides.
+        distinct.sort_by_key(|(leaf, _)| Reverse(leaf.text.as_ptr()));
+
         let mut of_old = vec![BTreeSet::new(); old.len()];
         let mut of_new = vec![BTreeSet::new(); new.len()];
-        for [olds, news] in owners.values() {
-            if let (&[old_index], &[new_index]) = (&olds[..], &news[..]) {
+        let mut by_key = vec![None; old.len()];
+        for (leaf, old_index) in distinct {
+            by_key[old_index] = new_owners.get(&leaf).copied();
+            if let Some(new_index) = by_key[old_index] {
                 of_old[old_index].insert(new_index);
                 of_new[new_index].insert(old_index);
             }
         }
-        Self { of_old, of_new }
+        Self { of_old, of_new, by_key }
     }
 
-    /// Returns whether two elements are linked to each other, or to no element.
-    fn allow(&self, old: usize, new: usize) -> bool {
-        self.of_old[old].contains(&new)
-            || (self.of_old[old].is_empty() && self.of_new[new].is_empty())
-    }
-
-    /// Returns whether two elements are linked only to each other.
-    fn prove(&self, old: usize, new: usize) -> bool {
-        self.of_old[old].iter().eq([&new]) && self.of_new[new].iter().eq([&old])
+    /// Returns whether neither element is linked to a third one.
+    fn are_exclusive(&self, old: usize, new: usize) -> bool {
+        self.of_old[old].iter().all(|&index| index == new)
+            && self.of_new[new].iter().all(|&index| index == old)
     }
 }

@@ -20,8 +20,8 @@ use std::collections::BTreeSet;
 use self::aliases::{Aliases, NameMismatch};
 #[cfg(feature = "test-util")]
 pub use self::check::check_type_change;
-use self::elements::{leaves, origins, stored_origins};
-use self::probe::{Prober, is_same_value};
+use self::elements::{ElementMatching, ElementPlaces, leaves, stored_origins};
+use self::probe::{Prober, has_same_contents, is_same_value};
 use self::text::{JsonMembers, JsonText, TextId, member_text, object_text};
 
 /// Decodes a text with the type, and encodes the result.
@@ -40,22 +40,28 @@ pub(super) fn edit(recode: Recode, stored: &str, read: &str, new: &str) -> Edite
     let [stored, read, new] = [stored, read, new].map(JsonText::new);
     let new = if is_same_value(recode, read, new) { read } else { new };
     let probe_bytes = stored.text.len() + new.text.len();
-    let pass = |aliases: &Aliases, kept: Option<&[TextId]>| {
+    let pass = |shape: &TypeShape, kept: Option<&[TextId]>| {
         let kept = kept.map(|kept| kept.iter().copied().collect());
-        let mut editor = JsonEditor { aliases, kept, notes: EditNotes::default() };
+        let mut editor = JsonEditor { shape, kept, notes: EditNotes::default() };
         let text = editor.value(stored, read, new).into_owned();
         (text, editor.notes)
     };
 
-    // A field with an alias can contain further aliases.
-    let mut aliases = Aliases::default();
+    // Each finding can lead the next pass into further parts, such as a field with an alias.
+    let mut shape = TypeShape::default();
     let mut prober = Prober::new(recode, read, probe_bytes);
     let (mut text, mut notes) = loop {
-        let (text, notes) = pass(&aliases, None);
-        let count = |aliases: &Aliases| aliases.new_names.len() + aliases.map_entries.len();
-        let known = count(&aliases);
-        aliases.find(&mut prober, read, &notes.mismatches);
-        if count(&aliases) == known {
+        let (text, notes) = pass(&shape, None);
+        let known = shape.findings();
+        shape.aliases.find(&mut prober, read, &notes.mismatches);
+        // A set ignores an element that appears twice.
+        let sets = prober.accepted(&notes.changed_arrays, |firsts| {
+            read.splice(
+                firsts.iter().map(|first| (first.text.split_at(0).0, format!("{},", first.text))),
+            )
+        });
+        shape.sets.extend(sets.into_iter().map(JsonText::id));
+        if shape.findings() == known {
             break (text, notes);
         }
     };
@@ -65,16 +71,30 @@ pub(super) fn edit(recode: Recode, stored: &str, read: &str, new: &str) -> Edite
         // Remnants with the same name usually fail together.
         notes.remnants.sort_unstable();
         let remnants = Vec::from_iter(notes.remnants.iter().map(|&(_, id)| id));
-        let kept = prober.accepted(&remnants, |kept| pass(&aliases, Some(kept)).0);
-        text = pass(&aliases, Some(&kept)).0;
+        let kept = prober.accepted(&remnants, |kept| pass(&shape, Some(kept)).0);
+        text = pass(&shape, Some(&kept)).0;
         notes.has_dropped = true;
     }
     EditedJson { text: (text != stored.text).then_some(text), has_dropped: notes.has_dropped }
 }
 
+/// What probes have found out about the type.
+#[derive(Default)]
+struct TypeShape {
+    aliases: Aliases,
+    /// The first elements of the read arrays that are sets.
+    sets: BTreeSet<TextId>,
+}
+
+impl TypeShape {
+    fn findings(&self) -> usize {
+        self.aliases.new_names.len() + self.aliases.map_entries.len() + self.sets.len()
+    }
+}
+
 /// One pass over the three texts.
 struct JsonEditor<'a, 'p> {
-    aliases: &'p Aliases,
+    shape: &'p TypeShape,
     /// The remnants to keep, or `None` for all.
     kept: Option<BTreeSet<TextId>>,
     notes: EditNotes<'a>,
@@ -86,6 +106,8 @@ struct EditNotes<'a> {
     /// The remnants, with their names if they are members.
     remnants: Vec<(&'a str, TextId)>,
     mismatches: Vec<NameMismatch<'a>>,
+    /// The first elements of the read arrays in which an element may have changed.
+    changed_arrays: Vec<JsonText<'a>>,
     has_dropped: bool,
 }
 
@@ -102,8 +124,9 @@ impl<'a> JsonEditor<'a, '_> {
         read: JsonText<'a>,
         new: JsonText<'a>,
     ) -> Cow<'a, str> {
-        if stored.text == read.text {
-            return new.text.into();
+        if has_same_contents(stored, read, &mut |_| ()) {
+            // The type knows everything here, but can have another order.
+            return if read.text == new.text { stored.text } else { new.text }.into();
         }
         let parts = [stored, read, new];
         let edited = if let [Some(stored), Some(read), Some(new)] = parts.map(JsonText::members) {
@@ -126,12 +149,10 @@ impl<'a> JsonEditor<'a, '_> {
         new: &JsonMembers<'a>,
     ) -> Option<String> {
         let mut is_changed = false;
-        for (_, member) in
-            Vec::from_iter(stored.extract_if(.., |_, member| {
-                self.aliases.new_names.contains_key(&member.value.id())
-            }))
-        {
-            stored.insert(self.aliases.new_names[&member.value.id()].clone(), member);
+        for (_, member) in Vec::from_iter(stored.extract_if(.., |_, member| {
+            self.shape.aliases.new_names.contains_key(&member.value.id())
+        })) {
+            stored.insert(self.shape.aliases.new_names[&member.value.id()].clone(), member);
             is_changed = true;
         }
         self.note_mismatch(&stored, read, new);
@@ -148,7 +169,7 @@ impl<'a> JsonEditor<'a, '_> {
                 value
             } else if let Some(read) = read
                 && read.text == member.value.text
-                && (read.text == "null" || self.aliases.map_entries.contains(&read.id()))
+                && (read.text == "null" || self.shape.aliases.map_entries.contains(&read.id()))
                 && self.keeps("", read)
             {
                 continue;
@@ -206,9 +227,20 @@ impl<'a> JsonEditor<'a, '_> {
         let source = |index: usize| sources[index].map(|source| stored[source]);
         let [read_leaves, new_leaves] =
             [read, new].map(|array| Vec::from_iter(array.iter().copied().map(leaves)));
-        let origins =
-            origins(&read_leaves, &new_leaves, |index| source(index).map_or("", |s| s.text));
-        let remaining = BTreeSet::from_iter(origins.iter().flatten().copied());
+        let stored_text = |index| source(index).map_or("", |source| source.text);
+        let mut matching = ElementMatching::new(read.len(), new.len());
+        let [read_texts, new_texts] =
+            [read, new].map(|array| Vec::from_iter(array.iter().map(|element| element.text)));
+        matching.pair_equal(&read_texts, &new_texts, &stored_text);
+        // The maps and sets in an element can have a new order.
+        matching.pair_equal(&read_leaves, &new_leaves, &stored_text);
+        if matching.is_incomplete() && self.shape.sets.contains(&read[0].id()) {
+            matching.pair_changed(&read_leaves, &new_leaves, ElementPlaces::Set);
+        } else if matching.is_incomplete() {
+            self.notes.changed_arrays.push(read[0]);
+            matching.pair_changed(&read_leaves, &new_leaves, ElementPlaces::List);
+        }
+        let ElementMatching { origins, is_taken } = matching;
 
         // Some stored elements are not read one by one, such as the unknown variants in a set. They
         // stand for all read elements without a source, so they stay while all of those do.
@@ -217,19 +249,19 @@ impl<'a> JsonEditor<'a, '_> {
         let unchanged = origins.iter().zip(&new_leaves).filter(|(origin, new)| {
             origin.is_some_and(|index| sources[index].is_none() && read_leaves[index] == **new)
         });
-        let keeps_unused = !unused.is_empty()
-            && !new.is_empty()
-            && unchanged.count() == read.len() - used.len()
-            && self.keeps("", array);
+        let is_cleared = new.is_empty() && !read.is_empty();
+        let has_unused = !unused.is_empty() && !is_cleared;
+        let keeps_unused =
+            has_unused && unchanged.count() == read.len() - used.len() && self.keeps("", array);
 
         // An element without an origin may be a changed form of any element that is gone.
         let has_unknown_parts = |index: usize| {
             let is_read = |leaf: &_| read_leaves[index].binary_search(leaf).is_ok();
             source(index).is_some_and(|source| !leaves(source).iter().all(is_read))
         };
-        let mut gone = (0..read.len()).filter(|index| !remaining.contains(index));
+        let mut gone = (0..read.len()).filter(|&index| !is_taken[index]);
         self.notes.has_dropped |= origins.contains(&None) && gone.any(has_unknown_parts);
-        self.notes.has_dropped |= !unused.is_empty() && !new.is_empty() && !keeps_unused;
+        self.notes.has_dropped |= has_unused && !keeps_unused;
 
         let mut elements = Vec::new();
         for (&new, &origin) in new.iter().zip(&origins) {

@@ -2,9 +2,10 @@
 //!
 //! serde has no description of a type, so only a probe can find an alias or a set.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::Recode;
+use super::elements::leaves;
 use super::text::{JsonText, TextId};
 
 /// The total size of the probes of one search. A search that reaches it takes about a second.
@@ -42,10 +43,25 @@ impl<'a> Prober<'a> {
         }
         let recode = self.recode;
         let read_reference = || recode(self.reference.as_bytes()).unwrap_or_default();
-        let expected = JsonText::new(self.expected.get_or_insert_with(read_reference)).sorted();
-        // A skipped field can have a time as its default. Then no two results are equal.
-        JsonText::new(&actual).sorted() == expected
-            || JsonText::new(&read_reference()).sorted() != expected
+        let expected = JsonText::new(self.expected.get_or_insert_with(read_reference));
+        let actual = JsonText::new(&actual);
+        if actual.sorted() == expected.sorted() {
+            return true;
+        }
+        // A skipped field can have a time as its default. Then compare only the other fields.
+        let again = read_reference();
+        let again = leaves(JsonText::new(&again));
+        let [mut actual, mut expected] = [actual, expected].map(leaves);
+        let unstable = expected.iter().filter(|leaf| again.binary_search(leaf).is_err());
+        let unstable = BTreeSet::from_iter(unstable.map(|leaf| leaf.path_hash));
+        for leaves in [&mut actual, &mut expected] {
+            leaves.retain(|leaf| !unstable.contains(&leaf.path_hash));
+        }
+        !unstable.is_empty() && actual == expected
+    }
+
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.probes_left == 0
     }
 
     /// Returns as many `items` as possible whose text the type [accepts](Self::accepts).
@@ -59,8 +75,8 @@ impl<'a> Prober<'a> {
     ) -> Vec<T> {
         let mut accepted = Vec::new();
         let mut parts = VecDeque::from([items]);
-        while self.probes_left > 0
-            && let Some(part) = parts.pop_front()
+        while !self.is_exhausted()
+            && let Some(part) = parts.pop_front().filter(|part| !part.is_empty())
         {
             let candidate = [&accepted, part].concat();
             if self.accepts(&text_with(&candidate)) {
@@ -91,7 +107,7 @@ pub(super) fn is_same_value(recode: Recode, old: JsonText<'_>, new: JsonText<'_>
 }
 
 /// Compares two encodings without their order, and reports the reordered arrays of `one`.
-fn has_same_contents(
+pub(super) fn has_same_contents(
     one: JsonText<'_>,
     other: JsonText<'_>,
     on_reordered: &mut dyn FnMut(TextId),
@@ -104,17 +120,36 @@ fn has_same_contents(
         return ones.keys().eq(others.keys())
             && pairs.all(|(one, other)| has_same_contents(one.value, other.value, on_reordered));
     }
-    let (Some(mut ones), Some(mut others)) = (one.elements(), other.elements()) else {
+    let (Some(ones), Some(others)) = (one.elements(), other.elements()) else { return false };
+    if ones.len() != others.len() {
         return false;
-    };
-    if !ones.iter().map(|one| one.sorted()).eq(others.iter().map(|other| other.sorted())) {
-        on_reordered(one.id());
-        ones.sort_by_cached_key(|element| element.sorted());
-        others.sort_by_cached_key(|element| element.sorted());
     }
-    ones.len() == others.len()
-        && ones
-            .into_iter()
-            .zip(others)
-            .all(|(one, other)| has_same_contents(one, other, on_reordered))
+    let different = ones.into_iter().zip(others).filter(|(one, other)| one.text != other.text);
+    let (ones, others): (Vec<_>, Vec<_>) = different.unzip();
+    let arrays = [ones, others];
+    let [one_texts, other_texts] = arrays.each_ref().map(|array| {
+        let mut texts = Vec::from_iter(array.iter().map(|element| element.text));
+        texts.sort_unstable();
+        texts
+    });
+    if one_texts == other_texts {
+        on_reordered(one.id());
+        return true;
+    }
+
+    // The elements differ inside too. Those that only their order tells apart cannot be paired.
+    let count = one_texts.len();
+    let [ones, others] = arrays.map(|array| {
+        let places = array.into_iter().enumerate();
+        BTreeMap::from_iter(places.map(|(place, element)| (element.sorted(), (place, element))))
+    });
+    if ones.len() != count || !ones.keys().eq(others.keys()) {
+        return false;
+    }
+    ones.into_values().zip(others.into_values()).all(|((place, element), (other_place, other))| {
+        if place != other_place {
+            on_reordered(one.id());
+        }
+        has_same_contents(element, other, on_reordered)
+    })
 }

@@ -286,7 +286,7 @@ mod transport;
 pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store, StoreLimits};
 #[doc(hidden)]
 pub use base::escaped::Escaped;
-pub use base::format::{Format, FormatRange};
+pub use base::format::{Format, FormatRange, FormatRise};
 pub use base::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term, WatchId};
 #[doc(hidden)]
 pub use base::label_value::label_value;

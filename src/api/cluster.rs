@@ -1,20 +1,75 @@
-//! Calls that manage the cluster: transferring leadership, and waiting for readiness.
+//! Calls that manage the cluster: its Raft leader, its format, and the readiness of a member.
 
 use std::time::Duration;
 
 use super::call::{Call, CallContext};
+use super::kv::write_error;
 use super::members::changed_list;
+use super::retry::pause;
 use crate::api::{Members, Store};
+use crate::base::format::Format;
 use crate::base::ids::NodeId;
+use crate::base::members::{MemberList, MemberRole};
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{control, read, stopping_error};
+use crate::state_machine::{Command, CommandResponse, EncodedCommand};
 
 /// Creates a call that transfers the leadership to another member.
 pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
     Call::new(store, async move |context| {
         context.submit(control::Transfer { to, is_explicit: true }).await
     })
+}
+
+/// Implements [`Node::raise_format`](crate::Node::raise_format).
+pub(crate) fn raise_format(store: &Store, wanted: Format) -> Call<()> {
+    Call::new(store, async move |context| {
+        let store = &context.store;
+        let limits = store.backend_limits();
+        if !limits.formats.contains(wanted) {
+            let text = format!("the format is {wanted}: this release has {}", limits.formats);
+            return Err(Error::invalid(text));
+        }
+        let deadline = store.now().after(context.request_timeout());
+        loop {
+            context.submit(read::Barrier).await?;
+            let before = store.info().format;
+            if before >= wanted {
+                return Ok(());
+            }
+            let lacking = members_without(&*context.submit(read::Members).await?, wanted);
+            if lacking.is_empty() {
+                let raise = EncodedCommand::new(&Command::RaiseFormat { format: before.next() });
+                match context.submit(raise).await? {
+                    CommandResponse::Announced if store.info().format > before => continue,
+                    // A rollback or a change of the members has come first.
+                    CommandResponse::Announced => {}
+                    other => return Err(write_error("raise of the format", other)),
+                }
+            }
+
+            // A member that has just started may not have announced its formats yet.
+            let left = deadline.since(store.now());
+            if left.is_zero() {
+                let reason = if lacking.is_empty() {
+                    "the members are changing: retry".to_owned()
+                } else {
+                    format!("upgrade {}, or remove max_format", lacking.join(", "))
+                };
+                let text = format!("the deadline passed before the format was {wanted}: {reason}");
+                return Err(Error::new(ErrorKind::Timeout, text));
+            }
+            pause(store, left.min(timeouts::MEMBER_POLL.of(limits.election_timeout))).await?;
+        }
+    })
+}
+
+/// Returns the quoted names of the members that have a data directory, and lack `format`.
+fn members_without(list: &MemberList, format: Format) -> Vec<String> {
+    let bound = list.members.iter().filter(|member| member.role != MemberRole::Invited);
+    let lacking = bound.filter(|member| !member.formats.is_some_and(|own| own.contains(format)));
+    lacking.map(|member| format!("{:?}", member.name)).collect()
 }
 
 /// Creates a call that waits until a member is ready.

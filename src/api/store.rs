@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::call::MethodCall;
+use crate::api::read_completion::submit_deferred;
 use crate::api::read_query::Read;
 use crate::api::{
     Access, Attributes, CacheBuilder, CacheCall, Call, ChunkedRead, ChunksQuery, Compact,
@@ -390,6 +391,17 @@ impl Store {
                 result => result,
             }
         })
+    }
+
+    /// States whether the application of this node does its work, which it does by default.
+    ///
+    /// Only such time counts toward the hour before the format rises. The call runs no other code,
+    /// so the caller may hold a lock.
+    #[doc(hidden)]
+    pub fn set_serving(&self, is_serving: bool) {
+        let request = control::SetServing { is_serving };
+        // This fails only on a client or after the end of the node, and then no time counts.
+        let _ = submit_deferred(&**self.backend(), request, Duration::MAX);
     }
 }
 

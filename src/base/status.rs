@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::format::Format;
+use super::format::{Format, FormatRise};
 use super::ids::{ClusterId, Index, NodeId, Revision, Term};
 use super::members::MemberState;
 
@@ -58,6 +58,8 @@ pub struct Status {
     pub healings: u64,
     /// The format of the cluster, as far as this member has applied the log.
     pub format: Format,
+    /// When the format will rise. `None` unless this release or a member has a newer format.
+    pub format_rise: Option<FormatRise>,
     /// Whether the node is running, knows a Raft leader and counts for the quorum.
     ///
     /// Two kinds of members are ready without counting for the quorum: a standby whose vote is not

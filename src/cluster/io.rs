@@ -94,6 +94,8 @@ pub enum RequestInput {
     OpenLease { request_id: RequestId, opening: Box<LeaseOpening>, deadline: Instant },
     /// A request to end all sessions and to open no new ones, because the node is closing.
     EndSessions { request_id: RequestId },
+    /// States whether the application does its work.
+    SetServing { request_id: RequestId, is_serving: bool },
     /// Announces that the application is finishing its work.
     BeginStop { request_id: RequestId },
 }

@@ -72,6 +72,8 @@ macro_rules! define_config {
             /// The versions of the storage and wire format that the node supports. Only tests
             /// change this.
             pub(crate) formats: FormatRange,
+            /// The length of a minute before the format rises. Only tests change this.
+            pub(crate) rise_minute: Duration,
             /// Replaces `memory_bytes` for the buffers, so that a test can fill them quickly.
             pub(crate) test_buffer_bytes: Option<u64>,
             $(pub(crate) $name: $field,)*
@@ -100,6 +102,7 @@ macro_rules! define_config {
                     vfs: VfsSetting::default(),
                     ends_sessions_with_boot: false,
                     formats: FormatRange::SUPPORTED,
+                    rise_minute: Duration::from_secs(60),
                     test_buffer_bytes: None,
                     $($name: $default,)*
                 }
@@ -321,11 +324,11 @@ define_config! {
 
     /// Keeps the [format](crate::Format) of the cluster from rising above this number.
     ///
-    /// The cluster moves to the next format as soon as all members run a release that supports that
-    /// format. The previous release can then no longer start. To keep a rollback possible, set this
-    /// to the current [`Status::format`](crate::Status::format) on at least one member, until you
-    /// trust the new release. The setting never lowers the format. A new cluster begins in the
-    /// newest format that its bootstrap node allows.
+    /// The format rises when all members have served for an hour with a release that has a newer
+    /// one. The previous release can then no longer start. To keep a rollback possible for longer,
+    /// set this to the current [`Status::format`](crate::Status::format) on at least one member.
+    /// The hour begins when you remove the setting. It never lowers the format. A new cluster
+    /// begins in the newest format that its bootstrap node allows.
     ///
     /// Default: no limit. Minimum: 1.
     max_format(u8): Option<u8> = None, range (1, u8::MAX);

@@ -11,12 +11,13 @@ use futures_util::FutureExt;
 use futures_util::future::select;
 
 use crate::api::{
-    Bootstrap, Call, Members, Store, attributes_changed, begin_stop, check_readiness,
+    Bootstrap, Call, Members, Store, attributes_changed, begin_stop, check_readiness, raise_format,
     transfer_leader, wait_ready,
 };
 use crate::base::alarm::{Alarm, AlarmSource};
 use crate::base::application_code::panic_text;
 use crate::base::escaped::Escaped;
+use crate::base::format::Format;
 use crate::base::ids::NodeId;
 use crate::base::status::Status;
 use crate::base::sync::atomic::Ordering;
@@ -288,6 +289,32 @@ impl Node {
     #[doc(alias("MoveLeader", "move-leader"))]
     pub fn transfer_leader(&self, to: NodeId) -> Call<()> {
         transfer_leader(&self.store(), to)
+    }
+
+    /// Raises the [format](Format) of the cluster to `format` now, instead of after an hour.
+    ///
+    /// **Releases without that format can then no longer start.** So call this on an operator's
+    /// request, and not at each start. The call succeeds if the cluster already has this format or
+    /// a newer one. It does not wait for a member that is down, if that member has last started
+    /// with the format.
+    ///
+    /// ```no_run
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// if let Some(rise) = node.status().format_rise {
+    ///     node.raise_format(rise.format).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`is_invalid`](Error::is_invalid) if this release lacks the format.
+    /// - [`Timeout`](ErrorKind::Timeout) if a member still has an older release or a lower
+    ///   [`max_format`](Config::max_format) at the deadline. The message names those members.
+    /// - The errors of [`Put`](crate::kv::Put).
+    pub fn raise_format(&self, format: Format) -> Call<()> {
+        raise_format(&self.store(), format)
     }
 
     /// Waits until there is a Raft leader, and this member is current and counts for the quorum.

@@ -136,7 +136,9 @@ pub use processes::LeaseProcess;
 pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{SnapshotHead, StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
-pub use versions::{join_versions, split_versions, version_scope};
+pub use versions::{
+    join_versions, served_minutes, split_versions, version_scope, with_served_minutes,
+};
 pub use wait_queues::{
     EntryChange, EntryRole, PRIORITY_MARKER, QueueBusy, QueueSummary, Sharing, Turn, TurnQuery,
     entry_priority, entry_suffix, is_reader, queue_directory,

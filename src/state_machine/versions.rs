@@ -11,6 +11,9 @@
 //! that release erases its version. A command of its own would also leave a moment in which the
 //! state has the new boot of a member, but still the version of the previous boot.
 //!
+//! The announcement also has the minutes that the member has served before a rise of the format:
+//! `0.2.0 served/43 application/1.2.0`. A rollback erases them in the same way.
+//!
 //! The lease belongs to the client and not to its link, so the client also counts while it moves to
 //! another member. The limits on the leases of an owner bound the memory.
 
@@ -27,6 +30,9 @@ use crate::mvcc::RESERVED_MARKER;
 /// What stands between the two versions in an announcement.
 const SEPARATOR: &str = " application/";
 
+/// What stands between the version of the library and the served minutes.
+const SERVED_SEPARATOR: &str = " served/";
+
 /// What follows the marker of reserved keys in the scope of a lease that states a version.
 const SCOPE_KIND: &[u8] = b"version/";
 
@@ -41,10 +47,25 @@ pub fn join_versions(library: &str, application: Option<&str>) -> String {
     application.map_or(library.to_owned(), |version| format!("{library}{SEPARATOR}{version}"))
 }
 
-/// Reverses [`join_versions`].
+/// Adds the served minutes to the version of the library, unless they are 0.
+pub fn with_served_minutes(library: &str, minutes: u8) -> String {
+    if minutes == 0 { library.to_owned() } else { format!("{library}{SERVED_SEPARATOR}{minutes}") }
+}
+
+/// Reverses [`join_versions`], and leaves out the served minutes.
 pub fn split_versions(announced: &str) -> (&str, Option<&str>) {
-    let parts = announced.split_once(SEPARATOR);
-    parts.map_or((announced, None), |(library, application)| (library, Some(application)))
+    let (library, application) = split_at(announced, SEPARATOR);
+    (split_at(library, SERVED_SEPARATOR).0, application)
+}
+
+/// Returns the served minutes in an announced version.
+pub fn served_minutes(announced: &str) -> u8 {
+    let (_, minutes) = split_at(split_at(announced, SEPARATOR).0, SERVED_SEPARATOR);
+    minutes.and_then(|minutes| minutes.parse().ok()).unwrap_or(0)
+}
+
+fn split_at<'a>(text: &'a str, separator: &str) -> (&'a str, Option<&'a str>) {
+    text.split_once(separator).map_or((text, None), |(first, rest)| (first, Some(rest)))
 }
 
 /// Returns the scope of the lease with which a client states `version`.
@@ -56,6 +77,11 @@ impl Member {
     /// Returns the version of the application with which the member has last started.
     pub fn application_version(&self) -> Option<ApplicationVersion> {
         ApplicationVersion::from_stored(split_versions(&self.version).1?.as_bytes())
+    }
+
+    /// Returns the minutes that the member has announced (`cluster/members/served_time.rs`).
+    pub fn served_minutes(&self) -> u8 {
+        served_minutes(&self.version)
     }
 }
 

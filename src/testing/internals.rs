@@ -331,6 +331,16 @@ pub fn with_formats(config: crate::Config, formats: crate::FormatRange) -> crate
     crate::Config { formats, ..config }
 }
 
+/// Returns a configuration in which each minute before the rise of the format takes `minute`.
+pub fn with_rise_minute(config: crate::Config, minute: Duration) -> crate::Config {
+    crate::Config { rise_minute: minute, ..config }
+}
+
+/// Returns whether a member has announced the whole hour before the rise of the format.
+pub fn has_served(member: &Member) -> bool {
+    member.served_minutes() >= crate::cluster::members::RISE_MINUTES
+}
+
 /// Returns a configuration whose buffers follow a budget below the least `memory_bytes`.
 pub fn with_buffer_budget(config: crate::Config, bytes: u64) -> crate::Config {
     crate::Config { test_buffer_bytes: Some(bytes), ..config }

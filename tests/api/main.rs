@@ -38,6 +38,7 @@ mod fences;
 mod first_code;
 mod first_programs;
 mod forged_frames;
+mod format_rise;
 mod full_disks;
 mod halting;
 mod hanging;

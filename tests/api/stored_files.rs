@@ -323,9 +323,11 @@ fn open_stored_directory(format: Format, release: FormatRange) {
     let config = with_formats(config(&dir), release);
     let cluster = LocalCluster::open_with(1, move |_| config.clone()).wait().unwrap();
     let node = cluster.at(0);
-    cluster.wait_until("the newest format", || node.status().format == release.newest());
     let store = node.store();
-    assert_eq!(hash_text(&store), fs::read_to_string(copy.0.path().join("hash")).unwrap());
+    let hash = fs::read_to_string(copy.0.path().join("hash")).unwrap();
+    assert_eq!((hash_text(&store), node.status().format), (hash.clone(), format));
+    node.raise_format(release.newest()).wait().unwrap();
+    assert_eq!(hash_text(&store), hash);
     let at = |key: &str, revision| store.get(key).at(Revision::new(revision)).wait();
     assert!(at("color", 3).unwrap_err().is_compacted());
     assert_eq!(at("color", 4).unwrap().kv.unwrap().value(), b"green");
@@ -347,6 +349,7 @@ fn restore_stored_backup(format: Format) {
     let node = open(config(&copy.0.path().join("new")));
     node.bootstrap_from(&backup).wait().unwrap();
     node.wait_ready(TIMEOUT).wait().unwrap();
+    assert_eq!(node.status().format, FormatRange::SUPPORTED.newest());
     check_live_data(&node.store(), format);
     node.close(TIMEOUT).wait().unwrap();
 }

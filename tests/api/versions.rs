@@ -7,7 +7,7 @@ use futures_executor::block_on;
 use quorate::client::{LocalConnector, connect};
 use quorate::inspect::InspectOptions;
 use quorate::role::OnFailure;
-use quorate::{Access, Config, ErrorKind, KeyRange, LocalCluster, Result, Store};
+use quorate::{Access, Config, ErrorKind, FormatRange, KeyRange, LocalCluster, Result, Store};
 
 use super::administration::admin;
 use super::cluster::{ClusterChecks, TIMEOUT};
@@ -169,6 +169,7 @@ fn in_format_1_only_a_member_can_open_the_gate() -> Result<()> {
 
     cluster.stop(0).wait()?;
     cluster.start_with(0, cluster.config(0).max_format(2)).wait()?;
+    cluster.at(0).raise_format(FormatRange::SUPPORTED.newest()).wait()?;
     worker.wait_for_version("1").timeout(TIMEOUT).wait()
 }
 

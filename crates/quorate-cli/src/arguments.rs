@@ -166,6 +166,8 @@ pub(crate) enum Command {
     },
     /// Lets one empty node bootstrap a cluster: once in the life of the cluster
     Bootstrap(Bootstrap),
+    /// Raises the format now, instead of an hour after an upgrade; no rollback is possible then
+    RaiseFormat,
     /// Lists the clients that are connected to each endpoint
     Clients,
     /// Prints the secret address of each endpoint's dashboard

@@ -103,6 +103,7 @@ fn is_listing(command: &Command) -> bool {
         | Command::Delete(_)
         | Command::Watch { .. }
         | Command::Bootstrap(_)
+        | Command::RaiseFormat
         | Command::Unlock(_)
         | Command::Revoke { .. }
         | Command::Credentials(_)
@@ -179,6 +180,7 @@ fn dispatch(arguments: &Arguments, out: &mut Output) -> Result<bool> {
         Command::Members { command } => {
             members::members(&cluster()?, command.as_ref(), decoder, out)?;
         }
+        Command::RaiseFormat => members::raise_format(&cluster()?, out)?,
         Command::Bootstrap(arguments) => members::bootstrap(&cluster()?, arguments, out)?,
         Command::Schedules { command } => {
             return changes::schedules(&cluster()?, command.as_ref(), decoder, out);

@@ -20,7 +20,7 @@ use crate::values::Decoder;
 /// Prints the cluster status as seen by the chosen node, and lists all nodes. Returns whether
 /// every node answered and there is no alarm.
 pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
-    let (node, nodes, summaries) = cluster.retry(out, |_| {
+    let (node, rise, nodes, summaries) = cluster.retry(out, |_| {
         let mut answers = Vec::from_iter(cluster.ask_all()?);
         answers.sort_by_key(|answer| match answer {
             Ok(node) => node.address,
@@ -29,12 +29,15 @@ pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
         let nodes = Vec::from_iter(answers.iter().map(rows::node));
         // Collect every node's summary, because only the affected node reports a slow or full disk.
         let summaries = Vec::from_iter(answers.iter().flatten().map(|node| node.summary.clone()));
-        Ok((cluster.choose_among(answers)?, nodes, summaries))
+        let node = cluster.choose_among(answers)?;
+        let rise = node.admin.format_rise()?;
+        Ok((node, rise, nodes, summaries))
     })?;
     let have_answered = summaries.len() == nodes.len();
     let alarms = merge_alarms(&summaries);
 
     let mut row = rows::cluster_status(&node.summary, nodes);
+    row.push(("format_rise", rows::format_rise(rise.as_ref(), out.is_json)));
     if out.is_json {
         let fields = alarms.iter().map(|(alarm, names)| rows::alarm(names, alarm));
         row.push(("alarms", Field::List(fields.collect())));
@@ -149,6 +152,21 @@ pub(crate) fn bootstrap(cluster: &Cluster, arguments: &Bootstrap, out: &mut Outp
         ));
     }
     Ok(())
+}
+
+pub(crate) fn raise_format(cluster: &Cluster, out: &mut Output) -> Result<()> {
+    let (before, rise) = cluster
+        .on_node(out, |_, node| Ok((node.summary.store.format, node.admin.format_rise()?)))?;
+    let Some(rise) = rise else {
+        out.note(format_args!("the cluster has format {before}, and no rise is pending"));
+        return Ok(());
+    };
+    ensure!(rise.remaining.is_some(), "the format cannot rise yet: it rises {rise}");
+    let format = rise.format;
+    out.confirm(format_args!(
+        "raise the format from {before} to {format}, after which older releases cannot start"
+    ))?;
+    cluster.on_node(out, |_, node| Ok(node.admin.raise_format(format)?))
 }
 
 pub(crate) fn members(

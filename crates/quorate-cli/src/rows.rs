@@ -14,7 +14,7 @@ use quorate::inspect::{
     StateStatus, StoredKey, StoredMember, StoredStatus,
 };
 use quorate::queue::JobInfo;
-use quorate::{Backup, Bytes, Event, EventKind, LeaseId, Revision};
+use quorate::{Backup, Bytes, Event, EventKind, FormatRise, LeaseId, Revision};
 
 use crate::cluster::{FailedEndpoint, NodeAnswer};
 use crate::output::Field::{self, Flag, List, Missing, Number, Object, Size};
@@ -78,6 +78,18 @@ pub(crate) fn cluster_status(summary: &NodeSummary, nodes: Vec<Field>) -> Row {
     row.push(("client_versions", list(&summary.client_versions, client_version)));
     row.push(("nodes", List(nodes)));
     row
+}
+
+/// Returns a sentence for people, or the fields for a script.
+pub(crate) fn format_rise(rise: Option<&FormatRise>, is_json: bool) -> Field {
+    match rise {
+        Some(rise) if is_json => Object(vec![
+            ("format", Number(rise.format.get().into())),
+            ("remaining_s", optional(rise.remaining, |remaining| Number(remaining.as_secs()))),
+            ("members", list(&rise.members, text)),
+        ]),
+        _ => optional(rise, text),
+    }
 }
 
 fn client_version(clients: &ClientVersion) -> Field {

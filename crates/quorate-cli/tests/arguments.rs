@@ -21,19 +21,23 @@ const HOUR: Duration = Duration::from_secs(3_600);
 struct Member {
     store: Store,
     port: ClientListener,
-    _node: Node,
+    node: Node,
     root: TempDir,
 }
 
 impl Member {
     fn start(name: &str) -> Self {
-        let root = tempfile::tempdir().unwrap();
+        Self::start_in(tempfile::tempdir().unwrap(), name, u8::MAX)
+    }
+
+    fn start_in(root: TempDir, name: &str, max_format: u8) -> Self {
         let config = Config::new(name, root.path().join("a")).bootstrap_if_all_empty(true);
-        let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+        let endpoint = LocalNetwork::new().endpoint();
+        let node = Node::open(config.max_format(max_format), endpoint).wait().unwrap();
         let access = Access::all().administration();
         let port = serve_clients_without_tls(&node, "127.0.0.1:0", access).unwrap();
         fs::write(root.path().join("input"), "").unwrap();
-        Self { store: node.store(), port, _node: node, root }
+        Self { store: node.store(), port, node, root }
     }
 
     /// Sets the standard input of the next commands.
@@ -101,6 +105,36 @@ fn an_argument_is_stored_as_typed() {
         );
         assert_eq!(member.value("k").unwrap(), b"caf\xe9");
     }
+}
+
+/// BST-26
+#[test]
+fn status_says_when_the_format_rises_and_an_operator_raises_it_sooner() {
+    let rise = |member: &Member| {
+        // The write follows the announcement of the start.
+        member.node.wait_ready(HOUR).wait().unwrap();
+        member.store.put("key", "").wait().unwrap();
+        let status: Value =
+            serde_json::from_str(&member.check(&["status", "--json"], 0, "")).unwrap();
+        (status["format"].clone(), status["format_rise"].clone())
+    };
+    let held = Member::start_in(tempfile::tempdir().unwrap(), "a", 1);
+    assert_eq!(
+        rise(&held),
+        (json!(1), json!({"format": 2, "remaining_s": null, "members": ["a"]}))
+    );
+    held.check(&["raise-format", "--yes"], 2, "upgrade a, or remove max_format");
+    held.node.close(HOUR).wait().unwrap();
+
+    let member = Member::start_in(held.root, "a", u8::MAX);
+    let pending = (json!(1), json!({"format": 2, "remaining_s": 3600, "members": ["a"]}));
+    assert_eq!(rise(&member), pending);
+    member.check(&["status"], 0, "to 2 in 60 min");
+    member.check(&["raise-format"], 2, "older releases cannot start: pass --yes");
+    assert_eq!(member.node.status().format.get(), 1);
+    member.check(&["raise-format", "--yes"], 0, "");
+    assert_eq!(rise(&member), (json!(2), Value::Null));
+    member.check(&["raise-format"], 0, "no rise is pending");
 }
 
 #[test]

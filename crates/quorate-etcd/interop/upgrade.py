@@ -1,8 +1,8 @@
 #!/usr/bin/env -S python3 -B
 """Upgrades three members one at a time, while a writer uses each of them.
 
-As in the guide, the first rollout keeps the format, and one member then returns to the old build.
-If the new build has a new format, a second rollout must raise it, and the old build must then refuse
+The rollout has default settings and must keep the format, and one member then returns to the old build.
+After its second upgrade, `--min-format` must raise a new format, and the old build must then refuse
 a directory. No acknowledged write and no lease may be lost, and no state check may fail. Finally, the
 new build restores a backup of the old build in each format, and each build serves the other's client.
 
@@ -116,10 +116,11 @@ def newest_format(build):
     return int(run(build / "compatibility", "format"))
 
 
-def upgrade_all_members_with_max_format(upgrade):
+def upgrade_all_members_and_keep_the_format(upgrade):
     upgrade.wait_for_format(upgrade.old)
     for member in upgrade.cluster.members:
-        upgrade.replace(member, upgrade.new, f"--max-format={newest_format(upgrade.old)}")
+        upgrade.replace(member, upgrade.new)
+    upgrade.wait_for_format(upgrade.old)
 
 
 def roll_one_member_back(upgrade):
@@ -127,9 +128,9 @@ def roll_one_member_back(upgrade):
     upgrade.wait_for_format(upgrade.old)
 
 
-def upgrade_all_members_to_the_newest_format(upgrade):
-    for member in upgrade.cluster.members:
-        upgrade.replace(member, upgrade.new)
+def upgrade_it_again_and_raise_the_format(upgrade):
+    flag = f"--min-format={newest_format(upgrade.new)}"
+    upgrade.replace(upgrade.cluster.members[0], upgrade.new, flag)
     upgrade.wait_for_format(upgrade.new)
 
 
@@ -186,8 +187,8 @@ def main():
     builds = parser.parse_args()
     if newest_format(builds.new) < newest_format(builds.old):
         parser.error("the new build has an older format than the old build")
-    steps = [upgrade_all_members_with_max_format, roll_one_member_back,
-             upgrade_all_members_to_the_newest_format, no_write_and_no_lease_is_lost,
+    steps = [upgrade_all_members_and_keep_the_format, roll_one_member_back,
+             upgrade_it_again_and_raise_the_format, no_write_and_no_lease_is_lost,
              no_state_check_has_failed, an_old_backup_and_the_clients_of_both_builds_work]
     if newest_format(builds.new) > newest_format(builds.old):
         steps.append(the_old_build_refuses_a_directory)

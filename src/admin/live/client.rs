@@ -12,7 +12,7 @@ use super::frame::{AdminReply, AdminRequest, DATA_BYTES};
 use super::pipe::{Pipe, PipeSide, pipe};
 use super::{ClientSummary, NodeSummary, Overview, OverviewList};
 use crate::admin::stopped::{Rescue, StateQuery, StateRow};
-use crate::base::format::FormatRange;
+use crate::base::format::{Format, FormatRange, FormatRise};
 use crate::base::ids::{NodeId, Revision};
 use crate::client::{
     ClientFrame, Connector, Link, LinkStream, MAX_MEMBER_FRAME_BYTES, MemberFrame, MemberMessage,
@@ -316,6 +316,31 @@ impl Admin {
     /// The errors of [`Admin`] and of [`Node::transfer_leader`](crate::Node::transfer_leader).
     pub fn transfer_leader(&self, to: NodeId) -> Result<()> {
         finish(&self.start(&AdminRequest::TransferLeader(to))?)
+    }
+
+    /// Returns when the format will rise: see [`Status::format_rise`](crate::Status::format_rise).
+    ///
+    /// The result is also `None` if the node runs a release whose format rises without a delay.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`].
+    pub fn format_rise(&self) -> Result<Option<FormatRise>> {
+        match_reply!(self.start(&AdminRequest::FormatRise)?.receive()?, {
+            AdminReply::FormatRise(rise) => Ok(rise),
+            // The request has no argument, so only the request itself can be invalid.
+            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => Ok(None),
+            AdminReply::Failed(error) => Err(error),
+        })
+    }
+
+    /// Raises the format of the cluster now, which cannot be undone.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`] and of [`Node::raise_format`](crate::Node::raise_format).
+    pub fn raise_format(&self, format: Format) -> Result<()> {
+        finish(&self.start(&AdminRequest::RaiseFormat(format))?)
     }
 
     fn start_bootstrap(&self, upload_bytes: Option<u64>) -> Result<Pipe> {

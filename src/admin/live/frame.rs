@@ -17,6 +17,7 @@ use bytes::Bytes;
 use super::{ClientSummary, ClientVersion, ConnectionVersion, NodeSummary, Overview, OverviewList};
 use crate::admin::stopped::{StateQuery, StateRow};
 use crate::base::codec::impl_encode;
+use crate::base::format::{Format, FormatRise};
 use crate::base::ids::{NodeId, Revision};
 use crate::error::Error;
 use crate::node::Backup;
@@ -46,8 +47,10 @@ pub enum AdminRequest {
     DashboardUrl,
     /// A member of the first release fails to decode this request too.
     List(OverviewList),
-    /// A member of the first two releases fails to decode this request.
+    /// A member of the first two releases fails to decode this request and the following ones.
     ClientsWithVersions,
+    FormatRise,
+    RaiseFormat(Format),
 }
 
 impl_encode!(enum AdminRequest {
@@ -64,6 +67,8 @@ impl_encode!(enum AdminRequest {
     11: DashboardUrl,
     12: List(list),
     13: ClientsWithVersions,
+    14: FormatRise,
+    15: RaiseFormat(format),
 });
 
 impl AdminRequest {
@@ -76,6 +81,7 @@ impl AdminRequest {
                 | Self::Query(_)
                 | Self::Clients
                 | Self::ClientsWithVersions
+                | Self::FormatRise
         )
     }
 }
@@ -89,11 +95,13 @@ impl fmt::Display for AdminRequest {
             | Self::List(_)
             | Self::Query(_)
             | Self::Clients
-            | Self::ClientsWithVersions => f.write_str("inspect the node"),
+            | Self::ClientsWithVersions
+            | Self::FormatRise => f.write_str("inspect the node"),
             Self::Backup | Self::Salvage => f.write_str("make a backup"),
             Self::Bootstrap { upload_bytes: None, .. } => f.write_str("bootstrap a cluster"),
             Self::Bootstrap { .. } => f.write_str("bootstrap a cluster from a backup"),
             Self::DashboardUrl => f.write_str("get the address of the dashboard"),
+            Self::RaiseFormat(format) => write!(f, "raise the format to {format}"),
             Self::RemoveMember(id) => write!(f, "remove the member {id}"),
             Self::SetVoters(count) => write!(f, "set the number of voters to {count}"),
             Self::TransferLeader(id) => write!(f, "transfer the Raft leadership to {id}"),
@@ -124,6 +132,7 @@ pub(super) enum AdminReply {
         /// For each of `clients`, the field that its encoding leaves out.
         versions: Vec<Vec<ConnectionVersion>>,
     },
+    FormatRise(Option<FormatRise>),
 }
 
 impl_encode!(enum AdminReply {
@@ -139,6 +148,7 @@ impl_encode!(enum AdminReply {
     10: DashboardUrl(url),
     11: ClientVersions(versions),
     12: ClientsWithVersions { clients, versions },
+    13: FormatRise(rise),
 });
 
 #[cfg(test)]

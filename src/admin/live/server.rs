@@ -14,7 +14,9 @@ use super::overview::{ScanLimits, scan};
 use super::pipe::{Pipe, PipeSide, pipe};
 use super::summary::NodeSummary;
 use crate::admin::stopped::{Rescue, StateQuery, StateRow, salvage};
-use crate::api::{Bootstrap, Members, Store, bootstrap, check_above_revision, transfer_leader};
+use crate::api::{
+    Bootstrap, Members, Store, bootstrap, check_above_revision, raise_format, transfer_leader,
+};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
@@ -174,6 +176,12 @@ impl AdminCall {
             }
             AdminRequest::DashboardUrl => {
                 return self.monitor.dashboard_url().map(AdminReply::DashboardUrl);
+            }
+            AdminRequest::FormatRise => {
+                return Ok(AdminReply::FormatRise(node.status().format_rise));
+            }
+            AdminRequest::RaiseFormat(format) => {
+                raise_format(&store, format).timeout(timeout).wait()?;
             }
             AdminRequest::Query(query) => self.query(&query)?,
             AdminRequest::Backup => {

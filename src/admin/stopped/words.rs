@@ -9,7 +9,7 @@ use crate::state_machine::queue::{JobChange, JobCommand};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
 };
-use crate::state_machine::{Command, LeaseProcess, MemberChange, StopStage};
+use crate::state_machine::{Command, LeaseProcess, MemberChange, StopStage, served_minutes};
 
 /// The maximum number of list items that a description shows.
 const MAX_ITEMS: usize = 8;
@@ -56,6 +56,9 @@ pub(super) fn command(command: &Command) -> String {
         }
         Command::Compact { revision } => format!("compact at revision {revision}"),
         Command::Announce(announcement) => match announcement.candidacy.stop_stage {
+            StopStage::Running if served_minutes(&announcement.version) > 0 => {
+                format!("announce the served minutes in {}", quote(&announcement.version))
+            }
             StopStage::Running => {
                 format!("announce a start of version {}", quote(&announcement.version))
             }

@@ -20,6 +20,7 @@
 //! command or option names its format in `Command::properties`. The callers of `trial.rs` show how
 //! to change an existing encoding.
 
+mod rise;
 #[cfg(any(test, feature = "internals"))]
 pub mod trial;
 
@@ -27,13 +28,16 @@ use std::fmt;
 
 use bytes::BufMut;
 
+pub use self::rise::FormatRise;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The version of everything that a cluster stores and sends. The first format is 1.
 ///
-/// All members use the same format. It rises by one when all of them support the next format, and
-/// never decreases. [`Config::max_format`](crate::Config::max_format) holds it back.
+/// All members use the same format. It rises when all of them have served for an hour with a
+/// release of a newer format, and never decreases.
+/// [`Node::raise_format`](crate::Node::raise_format) raises it sooner, and
+/// [`Config::max_format`](crate::Config::max_format) holds it back.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) {

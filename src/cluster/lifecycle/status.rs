@@ -10,7 +10,7 @@ use crate::base::status::{
     CheckStatus, DiskStatus, RaftRole, RaftStatus, Status, StoreStatus, TrafficStatus,
 };
 use crate::cluster::consensus::{ConsensusRole, RoleInfo};
-use crate::cluster::members::ReportedMembers;
+use crate::cluster::members::{ReportedMembers, describe_rise};
 use crate::cluster::replication::ServingState;
 
 impl Core {
@@ -34,6 +34,7 @@ impl Core {
             obstacle: obstacle(&view).or(stall).or_else(|| pending_step(&view, &members)),
             healings: self.healing.count,
             format: cx.format,
+            format_rise: describe_rise(cx, machine),
             is_ready: self.stage.is_admitted()
                 && cx.is_open
                 && raft.leader.is_some()

@@ -50,6 +50,7 @@ use crate::error::Error;
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{
     Announcement, Candidacy, Command, CommandResponse, EncodedCommand, Rejection, join_versions,
+    with_served_minutes,
 };
 
 /// For how long a member reports a rejection that it has ignored.
@@ -246,7 +247,7 @@ impl Admission {
     }
 
     /// Proposes the entry that announces this boot, once this node is admitted and has a leader.
-    pub fn announce(&mut self, cx: &mut Context, writes: &mut PendingWrites) {
+    pub fn announce(&mut self, cx: &mut Context, writes: &mut PendingWrites, served_minutes: u8) {
         if self.is_announcing || !self.is_admitted() || cx.role.leader.is_none() {
             return;
         }
@@ -257,9 +258,11 @@ impl Admission {
         let never_votes = !settings.may_vote;
         let priority = settings.voter_priority;
         let application_version = settings.application_version.as_ref().map(ToString::to_string);
+        let library = with_served_minutes(env!("CARGO_PKG_VERSION"), served_minutes);
         let command = Command::Announce(Box::new(Announcement {
-            address: settings.address.clone(),
-            version: join_versions(env!("CARGO_PKG_VERSION"), application_version.as_deref()),
+            // A repetition must not undo a move of the running member.
+            address: settings.address.clone().filter(|_| !cx.is_announced),
+            version: join_versions(&library, application_version.as_deref()),
             formats: settings.agreed_formats,
             candidacy: Candidacy { zone, never_votes, stop_stage, priority },
         }));

@@ -13,6 +13,7 @@ use super::fitness::{Standing, Standings};
 use super::lag::CommitHistory;
 use super::links::Links;
 use super::report::{MemberProgress, ProgressReport};
+use super::served_time::ServedTime;
 use super::stability::Stability;
 use super::upgrade::due_raise;
 use crate::base::ids::{Index, NodeId};
@@ -48,6 +49,7 @@ pub struct MemberHealth {
     pub standings: Standings,
     pub commits: CommitHistory,
     pub stability: Stability,
+    pub served: ServedTime,
     /// See [`Autopilot::awaits_other_cluster`].
     awaits_other_cluster: bool,
     next_report_at: Instant,
@@ -332,6 +334,7 @@ impl<'a> HealthHandler<'a> {
         if self.admission.is_admitted() {
             self.health.send_echoes(self.cx, self.machine.members(), self.disk);
         }
+        self.health.served.tick(self.cx, self.machine);
         self.note_invitations();
         self.count_failures();
     }

@@ -16,6 +16,7 @@
 //! | `autopilot/` | the policy that derives changes of the members from these observations |
 //! | `report.rs` | the leader reports its observations; whether a member is ready, or may close |
 //! | `changes.rs` | the leader carries out or refuses a requested change |
+//! | `served_time.rs` | the hour for which each member serves before the format rises |
 //! | `upgrade.rs` | the leader raises the format, and this node follows it or halts |
 //!
 //! The list itself is replicated state: see `state_machine/members/mod.rs`.
@@ -32,6 +33,7 @@ mod links;
 mod plan;
 mod probe;
 mod report;
+mod served_time;
 mod stability;
 mod strangers;
 mod upgrade;
@@ -55,6 +57,9 @@ pub use self::probe::{
     SearchInput, SearchMessage, outdated_proof, removal_proof,
 };
 pub use self::report::{CloseDelay, ProgressReport, ReportedMembers};
+#[cfg(any(test, feature = "internals"))]
+pub use self::served_time::RISE_MINUTES;
+pub use self::served_time::describe_rise;
 pub use self::stability::StabilityReport;
 use super::io::Input;
 use crate::error::Result;

@@ -1,9 +1,11 @@
 //! Upgrades: how the cluster format rises, and what becomes of a program that does not support it.
 //!
 //! ```text
-//!   log   announce a: 1 to 2 ── announce b: 1 to 2 ── announce c: 1 to 2 ── raise to 2 ── …
-//!         └───────────── format 1: the previous release can start ─────────┘└─ format 2
+//!   log   announce a: 1 to 2 ── announce b: 1 to 2 ── an hour ── raise to 2 ── …
+//!         └─────── format 1: the previous release can start ───────┘└─ format 2
 //! ```
+//!
+//! `served_time.rs` counts the hour. A caller can skip it, and propose the raise itself.
 //!
 //! A member can restart with the previous release while the leader is raising the format. If the
 //! member's announcement comes before the raise in the log, the raise has no effect. Otherwise the
@@ -11,6 +13,7 @@
 //! any member is silent or has just restarted.
 
 use super::hello::Hello;
+use super::served_time::RISE_MINUTES;
 use crate::base::ids::NodeId;
 use crate::base::time::timeouts;
 use crate::cluster::replication::context::Context;
@@ -18,7 +21,7 @@ use crate::cluster::replication::peers::LastHello;
 use crate::error::Result;
 use crate::state_machine::{Command, Member, StateMachine};
 
-/// Returns the command that raises the format, if all members agree to it and are running.
+/// Returns the command that raises the format, if all members have served and are running.
 pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command> {
     let members = machine.members();
     let format = machine.format().next();
@@ -27,10 +30,11 @@ pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command>
             || (cx.is_heard_directly(member.id)
                 && !has_later_boot(cx, member.id, member.boot.count))
     };
+    let mut bound = members.iter().filter(|member| member.incarnation.is_some());
     let is_due = members.agree_to(format)
         && cx.is_open
         && cx.is_announced
-        && members.iter().filter(|member| member.incarnation.is_some()).all(runs_known_boot);
+        && bound.all(|member| member.served_minutes() >= RISE_MINUTES && runs_known_boot(member));
     is_due.then_some(Command::RaiseFormat { format })
 }
 

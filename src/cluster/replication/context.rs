@@ -109,6 +109,8 @@ pub struct Context {
     pub was_admitted: bool,
     /// Whether the log contains the entry with which this member announces its current boot.
     pub is_announced: bool,
+    /// Whether the application does its work, as far as the host has said.
+    pub is_serving: bool,
     /// Whether the host has [begun to stop](crate::Node::begin_stop) the node.
     pub is_stopping: bool,
     /// Whether the node is closing, and so must not become a new member.
@@ -148,6 +150,7 @@ impl Context {
             was_admitted: false,
             is_announced: false,
             is_open: true,
+            is_serving: true,
             is_stopping: false,
             is_closing: false,
             received_at: None,
@@ -163,6 +166,7 @@ impl Context {
     /// reset.
     pub fn for_new_member(&mut self, identity: MemberIdentity, peers: Peers) -> Self {
         Self {
+            is_serving: self.is_serving,
             is_stopping: self.is_stopping,
             is_closing: self.is_closing,
             received_at: self.received_at,

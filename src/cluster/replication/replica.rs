@@ -480,9 +480,11 @@ impl RaftReplica {
             let members = ReportedMembers::new(serving, Some(self));
             serving.cx.is_stopping || members.must_announce_stop() || members.vote_delay().is_some()
         };
-        if !serving.cx.is_announced || self.admission.wants_entry || (has_advanced && is_awaited())
-        {
-            self.admission.announce(&mut serving.cx, &mut serving.writes);
+        let served = &self.health.served;
+        let has_news = own.is_some_and(|own| served.is_unannounced(&serving.cx, own))
+            || (has_advanced && is_awaited());
+        if !serving.cx.is_announced || self.admission.wants_entry || has_news {
+            self.admission.announce(&mut serving.cx, &mut serving.writes, served.minutes());
         }
         self.admission.admit_if_confirmed(&mut serving.cx, &mut self.consensus);
         ChangeHandler::new(serving, self).advance();
@@ -641,6 +643,7 @@ impl RaftReplica {
         self.snapshots.outgoing.retain(|id, _| serving.cx.peers.is_member(*id));
         self.crashes.on_members_changed(serving.cx.now, serving.machine.members());
         self.health.stability.on_members_changed(&serving.cx, serving.machine.members());
+        self.health.served.on_members_changed(&serving.cx, &serving.machine);
         self.health.members_changed_at = serving.cx.now;
         self.health.compare_target_voters(&serving.cx, serving.machine.members());
     }

@@ -85,6 +85,10 @@ impl ServingState {
             RequestInput::OpenLease { request_id, opening, deadline } => {
                 leases.open(cx, writes, request_id, *opening, deadline);
             }
+            RequestInput::SetServing { request_id, is_serving } => {
+                cx.is_serving = is_serving;
+                cx.respond(request_id, Response::Done);
+            }
             RequestInput::BeginStop { request_id } => {
                 cx.is_stopping = true;
                 cx.respond(request_id, Response::Done);

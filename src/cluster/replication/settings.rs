@@ -73,6 +73,8 @@ pub struct ReplicationSettings {
     pub formats: FormatRange,
     /// The subset of `formats` to which this member allows the cluster to upgrade.
     pub agreed_formats: FormatRange,
+    /// The length of a minute before the format rises. Only tests change it.
+    pub rise_minute: Duration,
 }
 
 impl ReplicationSettings {
@@ -160,5 +162,6 @@ pub fn test_settings() -> ReplicationSettings {
         state_check_interval: Duration::ZERO,
         formats: FormatRange::SUPPORTED,
         agreed_formats: FormatRange::SUPPORTED,
+        rise_minute: second * 60,
     }
 }

@@ -509,6 +509,9 @@ impl Driver {
 
 fn control_input(request_id: RequestId, control: &mut ControlRequest, deadline: Instant) -> Input {
     match *control {
+        ControlRequest::SetServing(control::SetServing { is_serving }) => {
+            Input::Request(RequestInput::SetServing { request_id, is_serving })
+        }
         ControlRequest::BeginStop(_) => Input::Request(RequestInput::BeginStop { request_id }),
         ControlRequest::EndSessions(_) => Input::Request(RequestInput::EndSessions { request_id }),
         ControlRequest::Transfer(control::Transfer { to, is_explicit }) => {

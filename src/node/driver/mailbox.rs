@@ -177,14 +177,15 @@ impl Mailbox {
 
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
         // The requests listed here may exceed the limits, because they are rare: the node submits
-        // them only once when it closes, or one at a time per watcher, loop or waiting `transact`.
+        // them only when it begins or ends its work, or one at a time per watcher, loop or waiting
+        // `transact`.
         let is_limited = match &request {
             Request::Write(write) => !matches!(write, WriteRequest::Leave(_)),
             Request::Read(ReadRequest::Values(values)) => values.is_limited,
             Request::Read(_) => true,
             Request::Wait(_) => !request.is_wait_of_loop(),
             Request::Control(control) => {
-                !matches!(control, ControlRequest::BeginStop(_) | ControlRequest::EndSessions(_))
+                matches!(control, ControlRequest::Bootstrap(_) | ControlRequest::Transfer(_))
             }
         };
         if is_limited && let Err(overload) = self.check_room(&request, pending) {

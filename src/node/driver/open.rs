@@ -323,5 +323,6 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         state_check_interval: config.state_check_interval,
         formats: config.formats,
         agreed_formats: config.agreed_formats(),
+        rise_minute: config.rise_minute,
     }
 }

@@ -15,6 +15,8 @@ requests! {
     Bootstrap { data: InitialData } -> ();
     /// Transfers leadership to another member. `is_explicit` is false for the transfer of a close.
     Transfer { to: NodeId, is_explicit: bool } -> ();
+    /// States whether the application does its work. The response is immediate.
+    SetServing { is_serving: bool } -> ();
     /// Tells the other members that this process is finishing its work. The response is immediate.
     BeginStop -> ();
     /// Ends the sessions of the backend before it closes. The response waits until the sessions'

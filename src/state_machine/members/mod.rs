@@ -154,7 +154,8 @@ impl Candidacy {
 pub struct Announcement {
     /// The member's address, if its `Config` sets one.
     pub address: Option<String>,
-    /// The version of the library, followed by the version of the application (`versions.rs`).
+    /// The version of the library, the served minutes, and the version of the application
+    /// (`versions.rs`).
     pub version: String,
     /// The formats to which the member agrees.
     pub formats: FormatRange,

@@ -209,7 +209,7 @@ fn a_caller_of_claim_gets_jobs_beside_an_idle_worker() {
 /// JOB-25
 #[test]
 fn workers_run_in_format_1_and_share_the_jobs_after_the_rise() {
-    let builder = Builder::new(Seed::new(1)).config(|config| config.max_format(1));
+    let builder = Builder::new(Seed::new(1)).config(super::job_clock::in_format_1);
     let scenario = Scenario::replayed(builder);
     let workers = ["one", "two", "three"]
         .map(|name| scenario.start_worker(&scenario.client(name, "a"), 16, 3));

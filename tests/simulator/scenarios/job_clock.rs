@@ -243,10 +243,15 @@ fn a_replaced_start_time_holds_up_no_later_job() {
     assert_eq!(state_of(&cluster, &id), JobState::Ready);
 }
 
+/// Holds the format at 1. Without the limit, the hour before its rise takes 60 ms.
+pub(super) fn in_format_1(config: quorate::Config) -> quorate::Config {
+    quorate::internals::with_rise_minute(config.max_format(1), Duration::from_millis(1))
+}
+
 /// JOB-37, BST-28
 #[test]
 fn a_start_time_is_a_delay_until_the_format_rises() {
-    let cluster = Builder::new(Seed::new(1)).config(|config| config.max_format(1)).build().unwrap();
+    let cluster = Builder::new(Seed::new(1)).config(in_format_1).build().unwrap();
     cluster.wait_for_leader().unwrap();
     let client = cluster.block_on(cluster.connect("producer", Access::all())).unwrap().unwrap();
     let state_after_coalescing = |key: &str| {

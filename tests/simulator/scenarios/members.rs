@@ -7,6 +7,7 @@ mod changes;
 mod copies;
 mod disks;
 mod divergence;
+mod format_rise;
 mod healing;
 mod history;
 mod known_bugs;

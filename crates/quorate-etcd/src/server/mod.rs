@@ -3,6 +3,7 @@
 pub(crate) mod access;
 mod authority;
 pub(crate) mod availability;
+mod format;
 pub(crate) mod listener;
 mod moves;
 mod open;
@@ -23,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 
 use self::availability::Availability;
+use self::format::raise_format;
 use self::listener::{ConnectionSlots, HttpListener};
 use self::moves::complete_moves;
 use self::routes::{MemberRoutes, PortPurpose};
@@ -113,6 +115,7 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         _ = node.halted() => Ok(()),
         Err(error) = search::wait_for_cluster(&node, &settings) => Err(error),
         never = Box::pin(complete_moves(&node, &settings, peer_tls.as_ref())) => match never {},
+        never = Box::pin(raise_format(&node, settings.min_format)) => match never {},
         never = Box::pin(serve(&node, &settings, &availability)) => match never {},
     };
 

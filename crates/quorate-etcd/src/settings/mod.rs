@@ -20,9 +20,9 @@ mod yaml;
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use quorate::Config;
+use anyhow::{Context, Result, ensure};
 use quorate::config_text::{check_name, check_token};
+use quorate::{Config, Format, FormatRange};
 use quorate_etcd::grpc::{AuthSettings, ServiceSettings};
 use quorate_etcd::v2::V2Settings;
 
@@ -81,6 +81,8 @@ pub(crate) struct ServerSettings {
     pub(crate) bootstraps_with_majority: bool,
     /// Whether the user has set neither peer URLs nor `initial-cluster`.
     pub(crate) is_standalone: bool,
+    /// The format to which the member raises the cluster as soon as all members support it.
+    pub(crate) min_format: Format,
     pub(crate) service: ServiceSettings,
     pub(crate) auth: AuthSettings,
     /// `None` unless the member serves the v2 API.
@@ -163,6 +165,7 @@ impl ServerSettings {
             joins,
             bootstraps_with_majority: values.is_true("bootstrap-with-majority"),
             is_standalone: !peer_settings.iter().any(|name| values.is_set(name)),
+            min_format: min_format(values)?,
             service,
             auth: auth::auth_settings(values)?,
             v2: v2_settings(values, &service)?,
@@ -270,6 +273,14 @@ fn v2_settings(values: &SettingValues, api: &ServiceSettings) -> Result<Option<V
     }
     let prefix = values.text("enable-v2v3").to_owned();
     Ok(Some(V2Settings { prefix, max_request_bytes: api.max_request_bytes }))
+}
+
+fn min_format(values: &SettingValues) -> Result<Format> {
+    let number: u8 = values.number("min-format")?;
+    let max = FormatRange::SUPPORTED.newest().get().min(values.number("max-format")?);
+    Format::new(number).filter(|_| number <= max).with_context(|| {
+        format!("min-format is {number}: this release and max-format allow 1 to {max}")
+    })
 }
 
 fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) -> Result<Config> {

@@ -116,6 +116,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("election-timeout", "1000", "milliseconds without a Raft leader before an election"),
     text("snapshot-count", "100000", "log entries between snapshots"),
     text("max-format", "255", "keeps the format of the cluster from rising above this number"),
+    text("min-format", "1", "raises the format to this number without the wait of an hour"),
     text("max-snapshots", "2", "snapshots to keep; 0 means the limit of 100"),
     text("quota-backend-bytes", "0", "limit of data and history; 0 is 2 GiB, negative is none"),
     text("auto-compaction-mode", "periodic", "periodic or revision"),

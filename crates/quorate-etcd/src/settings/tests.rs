@@ -482,6 +482,9 @@ fn the_settings_of_history_files_reach_the_node() {
     assert_fails(settings("--value-memory-bytes -1"), "must be a number");
     assert_config("--max-format 1", &["max_format: Some(1)"]);
     assert_fails(settings("--max-format 0"), "must be at least 1");
+    for flags in ["--min-format 0", "--min-format 99", "--min-format 2 --max-format 1"] {
+        assert_fails(settings(flags), "this release and max-format allow 1 to");
+    }
     assert_fails(settings("--scrub-interval 0"), "must be at least 1ms");
 }
 

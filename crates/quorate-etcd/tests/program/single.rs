@@ -55,6 +55,18 @@ async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_
     program.stop_with(ProcessSignal::Interrupt);
 }
 
+/// BST-26
+#[tokio::test]
+async fn the_format_rises_early_only_with_min_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
+    member.start_ready(dir.path(), "--max-format 1").0.stop_with(ProcessSignal::Terminate);
+    let mut program = member.start(dir.path(), "");
+    program.wait_for("the cluster format will rise");
+    program.stop_with(ProcessSignal::Terminate);
+    member.start(dir.path(), "--min-format 2").wait_for("the cluster format has risen");
+}
+
 /// CMP-1
 #[tokio::test]
 async fn a_member_restarts_after_a_compaction_at_zero() {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use quorate::Access;
 use quorate::election::Leadership;
-use quorate::internals::{NEXT_RELEASE, with_formats};
+use quorate::internals::{NEXT_RELEASE, with_formats, with_rise_minute};
 use quorate::schedule::Schedule;
 use quorate_sim::{Builder, Cluster, Seed};
 
@@ -128,11 +128,14 @@ fn a_state_check_does_not_report_a_member_that_was_replaced() {
 
 #[test]
 fn each_member_reports_the_rise_of_the_format_once() {
-    let builder = Builder::new(Seed::new(1)).config(|config| with_formats(config, NEXT_RELEASE));
+    let minute = Duration::from_millis(100);
+    let configure = move |config| with_rise_minute(with_formats(config, NEXT_RELEASE), minute);
+    let builder = Builder::new(Seed::new(1)).config(configure);
     let events = events_of(builder, |cluster| cluster.run_for(Duration::from_secs(20)).unwrap());
     let expected = [
         ("INFO opened the member", 3),
         ("INFO the cluster has a Raft leader", 3),
+        ("INFO the cluster format will rise", 3),
         ("INFO the cluster format has risen", 3),
         ("INFO saved a snapshot", 3),
     ];

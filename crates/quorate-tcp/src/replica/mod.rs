@@ -163,7 +163,7 @@ impl Replica {
         };
         let ReplicaSettings { access, dev, stop_delay, .. } = settings;
         let access = move |client: &str| access.get(client).cloned();
-        let holds = ReadinessHolds::new(node.alarm_source());
+        let holds = ReadinessHolds::new(&node);
         let hold_until_run = Mutex::new(Some(holds.add(&"the application has not called `run`")));
         let shown = holds.clone();
         let routes = probes_with(&node, move || shown.describe());

@@ -5,8 +5,8 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate::Escaped;
 use quorate::alarm::{Alarm, AlarmKind, AlarmSource};
+use quorate::{Escaped, Node, Store};
 
 /// The maximum number of characters that a hold keeps of its reason.
 const MAX_REASON_CHARS: usize = 200;
@@ -37,6 +37,9 @@ impl Drop for ReadinessHold {
     fn drop(&mut self) {
         let mut list = self.holds.0.lock();
         list.reasons.remove(&self.number);
+        if list.reasons.is_empty() {
+            list.store.set_serving(true);
+        }
         list.update_alarm();
     }
 }
@@ -57,11 +60,15 @@ struct HoldList {
     reasons: BTreeMap<u64, String>,
     /// Shows the reasons in the dashboard, the CLI and the metrics.
     alarm: AlarmSource,
+    /// Learns of the holds, so that a release that never serves does not raise the format.
+    store: Store,
 }
 
 impl ReadinessHolds {
-    pub(super) fn new(alarm: AlarmSource) -> Self {
-        Self(Arc::new(Mutex::new(HoldList { reasons: BTreeMap::new(), alarm })))
+    pub(super) fn new(node: &Node) -> Self {
+        let list =
+            HoldList { reasons: BTreeMap::new(), alarm: node.alarm_source(), store: node.store() };
+        Self(Arc::new(Mutex::new(list)))
     }
 
     pub(super) fn add(&self, reason: &dyn Display) -> ReadinessHold {
@@ -69,6 +76,9 @@ impl ReadinessHolds {
         let mut list = self.0.lock();
         let number = list.reasons.last_key_value().map_or(0, |(last, _)| last + 1);
         list.reasons.insert(number, reason);
+        if list.reasons.len() == 1 {
+            list.store.set_serving(false);
+        }
         list.update_alarm();
         ReadinessHold { holds: self.clone(), number }
     }

@@ -549,6 +549,39 @@ fn dev_variables(folder: &Path) -> String {
     format!("DEV=true;NAME=;ADDRESS=;SEEDS=;DATA_DIR={};{}", folder.display(), ports.join(";"))
 }
 
+/// BST-26
+#[tokio::test]
+async fn only_the_time_in_run_and_without_a_hold_counts_for_the_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let variables = dev_variables(&dir.path().join("dev"));
+    let old = Replica::open(read(&format!("{variables};MAX_FORMAT=1")).unwrap()).await.unwrap();
+    old.store().put("key", "").await.unwrap();
+    old.node().close(TIMEOUT).await.unwrap();
+
+    let minute = Duration::from_millis(50);
+    let mut settings = read(&variables).unwrap();
+    settings.node = quorate::internals::with_rise_minute(settings.node, minute);
+    let replica = Replica::open(settings).await.unwrap();
+    let remaining = || replica.node().status().format_rise.and_then(|rise| rise.remaining);
+    let assert_no_minute_counts = async || {
+        wait_until(|| remaining().is_some());
+        let before = remaining();
+        // The gate stays closed, so it measures the time by the clock of the node.
+        replica.store().wait_for_version("1").timeout(minute * 10).await.unwrap_err();
+        assert_eq!(remaining(), before);
+    };
+    assert_no_minute_counts().await;
+    let hold = replica.hold_readiness("warming up");
+    let service = Task::new(async {
+        assert_no_minute_counts().await;
+        drop(hold);
+        wait_until(|| replica.node().status().format.get() > 1);
+        replica.stop();
+        Ok::<_, quorate::Error>(())
+    });
+    replica.run::<quorate::Error>(service).await.unwrap();
+}
+
 /// CFG-47
 #[tokio::test]
 async fn the_dev_mode_refuses_the_settings_of_a_cluster() {

@@ -79,7 +79,11 @@ fn the_requests_of_an_administrator_match_their_fixture() {
         "administrator-requests",
         &requests,
         &added,
-        &[AdminRequest::ClientsWithVersions],
+        &[
+            AdminRequest::ClientsWithVersions,
+            AdminRequest::FormatRise,
+            AdminRequest::RaiseFormat(Format::SECOND),
+        ],
     );
 }
 
@@ -112,10 +116,15 @@ fn the_replies_to_an_administrator_match_their_fixture() {
         address: Some("address".into()),
         application_version: Some("1.2.3".into()),
     };
-    let later = [AdminReply::ClientsWithVersions {
-        clients: vec![client()],
-        versions: vec![vec![connection]],
-    }];
+    let rise =
+        FormatRise { format: Format::SECOND, remaining: Some(AGE), members: vec!["a".into()] };
+    let later = [
+        AdminReply::ClientsWithVersions {
+            clients: vec![client()],
+            versions: vec![vec![connection]],
+        },
+        AdminReply::FormatRise(Some(rise)),
+    ];
     assert_complete_fixture("administrator-replies", &replies, &added, &later);
 }
 

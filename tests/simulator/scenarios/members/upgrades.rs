@@ -2,10 +2,12 @@
 //!
 //! The simulation itself checks that a release that refuses a directory has not changed it.
 
+use std::time::Duration;
+
 use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use quorate::internals::{
     BootId, Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, TRIAL_FORMAT, raised_format,
-    with_formats,
+    with_formats, with_rise_minute,
 };
 use quorate::members::MemberState;
 use quorate::{Access, Config, Format, FormatRange};
@@ -16,8 +18,9 @@ const THIS_RELEASE: FormatRange = FormatRange::SUPPORTED;
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 impl MemberScenario {
-    /// Starts a member with a release, and does not wait for it.
+    /// Starts a member with a release, and does not wait for it. Its hour takes one tick.
     fn install(&self, name: &str, release: FormatRange, max_format: u8) {
+        self.configure(name, |config| with_rise_minute(config, Duration::from_nanos(1))).unwrap();
         let position = self.position(name).unwrap();
         self.shared.world.lock().stopper().install(position, release, max_format);
         self.start(name).unwrap();

@@ -6,7 +6,8 @@
 //!                                │  raise or after it        │  next release
 //! ```
 //!
-//! Replicas that join meanwhile start with either release.
+//! Replicas that join meanwhile start with either release. The hour before the rise takes up to two
+//! election timeouts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,9 @@ use crate::failure::Failure;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::world::World;
-use quorate::internals::{Core, Member, NEXT_RELEASE, TRIAL_FORMAT, with_formats};
+use quorate::internals::{
+    Core, Member, NEXT_RELEASE, TRIAL_FORMAT, has_served, with_formats, with_rise_minute,
+};
 use quorate::{Config, FormatRange};
 
 /// The value of `max_format` that allows every format.
@@ -37,6 +40,8 @@ pub(super) struct Rollout {
     pause: Duration,
     /// The time at which the faults end.
     duration: Duration,
+    /// The length of a minute before the rise.
+    minute: Duration,
 }
 
 impl Rollout {
@@ -47,9 +52,11 @@ impl Rollout {
         duration: Duration,
     ) -> Arc<AtomicBool> {
         let members = u32::try_from(settings.members).unwrap_or(u32::MAX);
+        let mut rng = SimRng::for_component(cluster.seed(), "rollout");
         let rollout = Self {
             cluster: cluster.clone(),
-            rng: SimRng::for_component(cluster.seed(), "rollout"),
+            minute: rng.duration(Duration::from_nanos(1), settings.election / 30),
+            rng,
             election: settings.election,
             pause: (duration / 4 / members).max(settings.heartbeat),
             duration,
@@ -110,6 +117,8 @@ impl Rollout {
         };
         let due: Vec<usize> = (0..world.machines.len()).filter(is_due).collect();
         let Some(&position) = self.rng.pick(&due) else { return false };
+        let node = &mut world.machines[position];
+        node.set_config(with_rise_minute(node.config.clone(), self.minute));
         world.stopper().install(position, NEXT_RELEASE, max_format);
         true
     }
@@ -127,13 +136,16 @@ impl Rollout {
 
     /// Waits until about the moment at which the format rises.
     ///
-    /// Waits up to four election timeouts for all members to announce the new format, and then for
+    /// Waits up to four election timeouts for all members to announce their hour, and then for
     /// a random time of up to about two ticks.
     async fn approach_raise(&mut self) {
-        let agrees = |core: &Core| core.machine().members().agree_to(TRIAL_FORMAT);
+        let is_due = |core: &Core| {
+            let mut bound = core.machine().members().iter().filter(|it| it.incarnation.is_some());
+            has_risen(core) || bound.all(has_served)
+        };
         for _ in 0..POLLS_PER_ELECTION * 4 {
-            let has_agreed = self.cluster.shared.world.lock().machines.newest().is_some_and(agrees);
-            if has_agreed {
+            let is_near = self.cluster.shared.world.lock().machines.newest().is_some_and(is_due);
+            if is_near {
                 break;
             }
             self.cluster.clock().sleep(self.election / POLLS_PER_ELECTION).await;
@@ -145,8 +157,10 @@ impl Rollout {
     fn upgrade_new_replicas(&self) {
         let mut world = self.cluster.shared.world.lock();
         let configure = std::mem::replace(&mut world.machines.configure, Box::new(|config| config));
+        let minute = self.minute;
         world.machines.configure = Box::new(move |config: Config| {
-            with_formats(configure(config), NEXT_RELEASE).max_format(NO_LIMIT)
+            let config = with_rise_minute(configure(config), minute);
+            with_formats(config, NEXT_RELEASE).max_format(NO_LIMIT)
         });
     }
 

@@ -85,7 +85,7 @@ pub(super) fn run(settings: &str) {
     node.close(TIMEOUT).wait().unwrap();
 }
 
-/// Returns the hash if the request is for it, and otherwise the format.
+/// Returns the format, unless the request is for the hash or for the members that the rise awaits.
 fn reply(node: &Node, release: Release, request: &str) -> String {
     match request {
         "ready" => node.wait_ready(TIMEOUT).wait().unwrap(),
@@ -93,8 +93,9 @@ fn reply(node: &Node, release: Release, request: &str) -> String {
             let list = node.members().list().wait().ok();
             list.and_then(|list| list.get(node.id())?.formats) == Some(release.announced_formats())
         }),
+        "raise" => node.raise_format(TRIAL_FORMAT).wait().unwrap(),
         "raised" => wait_until(|| node.status().format == TRIAL_FORMAT),
-        "format" | "hash" => {}
+        "format" | "hash" | "awaited" => {}
         _ => panic!("unknown request: {request}"),
     }
     // After a linearizable read, the state of the member is current.
@@ -104,6 +105,9 @@ fn reply(node: &Node, release: Release, request: &str) -> String {
     if request == "hash" {
         let hash = node.store().hash().wait().unwrap();
         return format!("{} at revision {}", hash.hash, hash.revision);
+    }
+    if request == "awaited" {
+        return status.format_rise.unwrap().members.join(" ");
     }
     status.format.to_string()
 }

@@ -46,7 +46,6 @@ fn clients_notice_no_upgrade_rollback_or_rise_of_the_format() {
         ("a", Release::Previous),
         ("b", Release::Previous),
         ("c", Release::Previous),
-        // The format rises too early here, unless the rollback has withdrawn the agreements.
         ("a", Release::Next),
         ("b", Release::Next),
     ];
@@ -55,7 +54,11 @@ fn clients_notice_no_upgrade_rollback_or_rise_of_the_format() {
         load.wait_for_progress();
         assert_eq!(scenario.ask_all("format"), [old.as_str(); 3], "{member}: {release:?}");
     }
+    assert_eq!(scenario.ask("a", "awaited"), "c", "the rollback has withdrawn the agreement");
     scenario.install("c", Release::Next);
+    load.wait_for_progress();
+    assert_eq!(scenario.ask_all("format"), [old.as_str(); 3], "the hour has not passed");
+    scenario.ask("b", "raise");
     assert_eq!(scenario.ask_all("raised"), [new.as_str(); 3]);
     load.wait_for_progress();
 

@@ -25,9 +25,12 @@ impl Store {
     ///
     /// - Every member counts with the [version](crate::Config::application_version) of its last
     ///   start, also while it is down. A member without a version is older than any version.
-    /// - A client counts only if it [states one](crate::client::Connector::application_version),
-    ///   so the CLI does not. It counts until it disconnects, or until its session expires. The
-    ///   TTL is 10 seconds, or the minimum for the sessions of a client if that is longer.
+    /// - A client that [states a version](crate::client::Connector::application_version) counts
+    ///   until it disconnects, or until its session expires. The TTL is 10 seconds, or the minimum
+    ///   for the sessions of a client if that is longer.
+    /// - Any other client is older than any version while it has a session or a granted lease, for
+    ///   example for a lock or a worker. A lease with a TTL above an hour counts only while it has
+    ///   a lock, a job or another role. The caller's own leases do not count, and the CLI has none.
     ///
     /// The check is linearizable, and costs one read if no process is older. Otherwise the call
     /// repeats it twice per election timeout. It has no [timeout](Call::timeout) by default, and
@@ -109,7 +112,7 @@ async fn find_outdated(context: &CallContext, version: &ApplicationVersion) -> R
         return Ok(vec!["a client cannot check it while the cluster has format 1".to_owned()]);
     }
     let names_clients = store.scope().readable().is_all();
-    context.submit(read::Outdated { version: version.clone(), names_clients }).await
+    context.submit(read::Outdated { version: version.clone(), names_clients, caller: None }).await
 }
 
 /// Makes the client of `store` count with `version`, until it ends or the task is dropped.

@@ -50,10 +50,10 @@ pub trait Connector: Send + Sync + 'static {
 
     /// Returns the [version of the application](crate::Config::application_version) in this client.
     ///
-    /// With a version, the client counts for
-    /// [`Store::wait_for_version`](crate::Store::wait_for_version), and keeps a session for that.
-    /// So return a version only if the client shares its version numbers with the members. By
-    /// default, this returns `None`.
+    /// The client keeps a session that states the version for
+    /// [`Store::wait_for_version`](crate::Store::wait_for_version), so use the version numbers of
+    /// the members. By default, this returns `None`: the client then counts as the oldest while it
+    /// has a session.
     fn application_version(&self) -> Option<&str> {
         None
     }

@@ -82,6 +82,7 @@ use triomphe::Arc;
 use twox_hash::XxHash3_64;
 
 use self::attached_keys::AttachedKeys;
+use super::client_sessions::{ClientSessions, split_address};
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
 use super::processes::ProcessTable;
@@ -125,6 +126,7 @@ pub struct LeaseTable {
     origins: BTreeMap<Arc<LeaseOrigin>, usize>,
     owner_bytes: OwnerSizes,
     client_versions: ClientVersions,
+    client_sessions: ClientSessions,
     /// The implicit leases that have no key. `remove_abandoned` removes them after each entry.
     abandoned: BTreeSet<LeaseId>,
     pub(super) processes: ProcessTable,
@@ -277,6 +279,10 @@ pub struct LeaseOrigin {
     pub owner: Bytes,
     /// The address from which that client requested the lease, or empty if it is unknown.
     pub address: Bytes,
+    /// The origin of that client's writes, if the member that relayed the grant has added it.
+    pub(super) client_origin: Option<Index>,
+    /// The two previous fields, as the grant has them. Only this field is stored and hashed.
+    pub(super) stored_address: Bytes,
 }
 
 impl LeaseOrigin {
@@ -284,8 +290,9 @@ impl LeaseOrigin {
         let fields = [scope, owner, address];
         let hash = fields.into_iter().fold(0, XxHash3_64::oneshot_with_seed);
         // A slice would keep the whole log entry or snapshot in memory.
-        let [scope, owner, address] = fields.map(Bytes::copy_from_slice);
-        Arc::new(Self { hash, scope, owner, address })
+        let [scope, owner, stored_address] = fields.map(Bytes::copy_from_slice);
+        let (address, client_origin) = split_address(&stored_address);
+        Arc::new(Self { hash, scope, owner, address, client_origin, stored_address })
     }
 }
 
@@ -327,6 +334,7 @@ impl LeaseTable {
             self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) + lease.bytes());
         }
         self.client_versions.insert(&lease);
+        self.client_sessions.insert(id, &lease);
         let origin = self.origins.entry(lease.origin);
         lease.origin = Arc::clone(origin.key());
         *origin.or_default() += 1;
@@ -343,6 +351,7 @@ impl LeaseTable {
             self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) - lease.bytes());
         }
         self.client_versions.remove(&lease);
+        self.client_sessions.remove(id, &lease);
         let count = self.origins.get_mut(&lease.origin).expect("every origin is counted");
         *count -= 1;
         if *count == 0 {
@@ -353,7 +362,8 @@ impl LeaseTable {
         lease
     }
 
-    /// Changes a lease, and updates its expiry and its hash. `change` must keep the origin.
+    /// Changes a lease, and updates its expiry and its hash. `change` must keep the origin, and
+    /// only [`set_implicit`](Self::set_implicit) may change that flag.
     fn update(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) -> &Lease {
         let lease = self.by_id.get_mut(&id).expect("the caller has found the lease");
         self.by_expiry.remove(id, lease);
@@ -362,6 +372,13 @@ impl LeaseTable {
         self.by_expiry.insert(id, lease);
         self.hash = self.hash.wrapping_add(lease.hash(id));
         lease
+    }
+
+    fn set_implicit(&mut self, id: LeaseId, is_implicit: bool) {
+        let listed = "the caller has found the lease";
+        self.client_sessions.remove(id, self.by_id.get(&id).expect(listed));
+        self.update(id, |lease| lease.is_implicit = is_implicit);
+        self.client_sessions.insert(id, self.by_id.get(&id).expect(listed));
     }
 
     /// Returns the leases as they are now. This copies one reference for dozens of leases.
@@ -388,6 +405,10 @@ impl LeaseTable {
 
     pub fn client_versions(&self) -> &ClientVersions {
         &self.client_versions
+    }
+
+    pub(super) fn client_sessions(&self) -> &ClientSessions {
+        &self.client_sessions
     }
 
     pub fn wait_queues(&self) -> &WaitQueues {
@@ -587,7 +608,7 @@ impl LeaseTable {
 
     /// Makes a lease end with its only key, which a put has just attached.
     pub(super) fn mark_implicit(&mut self, id: LeaseId) {
-        self.update(id, |lease| lease.is_implicit = true);
+        self.set_implicit(id, true);
     }
 
     /// Returns whether a standing claim with this lease and tag has run or was given up.
@@ -604,7 +625,7 @@ impl LeaseTable {
     /// Records that a command has named a lease, which from now on outlives its keys.
     pub(super) fn mark_named(&mut self, id: LeaseId) {
         if self.get(id).is_some_and(Lease::is_implicit) {
-            self.update(id, |lease| lease.is_implicit = false);
+            self.set_implicit(id, false);
             self.abandoned.remove(&id);
         }
     }
@@ -777,7 +798,7 @@ impl Encode for Arc<LeaseOrigin> {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         self.scope.encode_to(out);
         self.owner.encode_to(out);
-        self.address.encode_to(out);
+        self.stored_address.encode_to(out);
     }
 
     fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {

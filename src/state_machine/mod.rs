@@ -69,6 +69,7 @@ mod attempt;
 mod attributes;
 mod backup;
 mod client_origins;
+mod client_sessions;
 mod clock;
 mod command;
 mod command_response;
@@ -107,6 +108,7 @@ pub use attributes::{
 };
 pub use backup::{BackupHead, BackupLease, BackupVersion};
 pub use client_origins::{CLIENT_WINDOW, ChosenOrigin, ClientWrite, MAX_ORIGINS};
+pub use client_sessions::{ClientIdentity, join_address};
 #[cfg(test)]
 pub use clock::LeaseClock;
 pub use clock::TickDemand;

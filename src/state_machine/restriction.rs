@@ -85,7 +85,8 @@ pub struct ClientStamp {
     pub sequence: u64,
     /// The lowest sequence that the client still waits for.
     pub watermark: u64,
-    /// The address of the client if the command is a grant, and otherwise empty.
+    /// The address of the client (`client_sessions.rs`) if the command is a grant, and otherwise
+    /// empty.
     pub address: Bytes,
 }
 

@@ -22,6 +22,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
+use super::client_sessions::ClientIdentity;
 use super::lease::Lease;
 use super::{Member, StateMachine};
 use crate::base::application_version::ApplicationVersion;
@@ -37,7 +38,7 @@ const SERVED_SEPARATOR: &str = " served/";
 const SCOPE_KIND: &[u8] = b"version/";
 
 /// A lease with a longer TTL states no version, so no client counts for long after its end.
-const MAX_TTL_MS: u64 = 3_600_000;
+pub(super) const MAX_TTL_MS: u64 = 3_600_000;
 
 /// The maximum number of members, and of clients, that a list of outdated processes names.
 const MAX_NAMED: usize = 8;
@@ -125,11 +126,13 @@ impl ClientVersions {
 impl StateMachine {
     /// Describes the members and the clients that are older than `wanted`, for people.
     ///
-    /// The result is empty if there is none. Its size and its cost are bounded.
+    /// The result is empty if there is none. Its size is bounded. The sessions of `caller` do not
+    /// count.
     pub fn describe_outdated(
         &self,
         wanted: &ApplicationVersion,
         names_clients: bool,
+        caller: Option<&ClientIdentity>,
     ) -> Vec<String> {
         let members = self.members().iter().filter_map(|member| {
             let name = &member.name;
@@ -142,11 +145,14 @@ impl StateMachine {
                 None => Some(format!("member {name:?} has no version")),
             }
         });
-        let clients = self.leases().client_versions().iter();
-        let clients = clients.take_while(|(version, ..)| version.is_older_than(wanted));
-        let clients = clients.map(|(version, name, _)| {
+        let stated = self.leases().client_versions().iter();
+        let older = stated.take_while(|(version, ..)| version.is_older_than(wanted));
+        let older = older.map(|(version, name, _)| (name.clone(), version.to_string()));
+        let unstated = self.clients_without_version(caller).into_keys();
+        let unstated = unstated.map(|name| (name, "no version".to_owned()));
+        let clients = unstated.chain(older).map(|(name, version)| {
             if names_clients {
-                format!("client {:?} has {version}", String::from_utf8_lossy(name))
+                format!("client {:?} has {version}", String::from_utf8_lossy(&name))
             } else {
                 format!("a client has {version}")
             }

@@ -334,6 +334,10 @@ fn open_stored_directory(format: Format, release: FormatRange) {
     assert_eq!(at("color", 5).unwrap().kv.unwrap().value(), b"blue");
     assert_eq!(at("deleted", 6).unwrap().kv.unwrap().value(), b"6");
     check_live_data(&store, format);
+    // An earlier release has granted these sessions, so they name no origin.
+    let clients = node.monitor().overview().wait().unwrap().node.client_versions;
+    let names = Vec::from_iter(clients.iter().map(|client| &*client.name));
+    assert_eq!(names, if format > Format::FIRST { &PARTS[..] } else { &[] });
     node.close(TIMEOUT).wait().unwrap();
 }
 

@@ -4,6 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use futures_executor::block_on;
+use quorate::admin::ClientVersion;
 use quorate::client::{LocalConnector, connect};
 use quorate::inspect::InspectOptions;
 use quorate::role::OnFailure;
@@ -103,6 +104,77 @@ fn a_client_with_a_version_counts_until_it_disconnects_or_is_dropped() -> Result
     drop(second);
     current.wait_for_version("2").timeout(TIMEOUT).wait()?;
     assert_eq!(store.header()?.revision, revision);
+    Ok(())
+}
+
+/// Returns the clients in a summary, as `name version count`.
+fn listed_clients(cluster: &LocalCluster) -> Vec<String> {
+    let listed = admin(&cluster.at(0), Access::all()).summary().unwrap().client_versions;
+    let describe =
+        |it: &ClientVersion| format!("{} {} {}", it.name, it.application_version, it.count);
+    listed.iter().map(describe).collect()
+}
+
+/// VER-7, VER-8: All clients have one name, as the replicas of one deployment do.
+#[test]
+fn a_client_without_a_version_is_the_oldest_while_it_has_a_session() -> Result<()> {
+    let cluster = open(1, "2");
+    let store = cluster.store(0)?;
+    let current = client(&cluster, "worker", Access::all(), "2")?;
+    let _held = current.lock("current").acquire().wait()?;
+    let old = cluster.client("worker", Access::all()).wait()?;
+    old.put("cached", "").ttl(TIMEOUT).wait()?;
+    store.wait_for_version("2").timeout(TIMEOUT).wait()?;
+
+    let sessions = [old.session(TIMEOUT).wait()?, old.session(TIMEOUT * 2).wait()?];
+    let _guard = old.lock("old").acquire().session(&sessions[0]).wait()?;
+    let idle = cluster.client("worker", Access::all()).wait()?;
+    for handle in [&store, &current, &idle] {
+        assert_closed(&cluster, handle, "0", r#"0.0.0: client "worker" has no version"#);
+    }
+    let tenant = cluster.client("tenant", Access::none()).wait()?;
+    assert_closed(&cluster, &tenant, "2", "2.0.0: a client has no version");
+    assert_eq!(listed_clients(&cluster), ["worker none 1", "worker 2.0.0 1"]);
+
+    for session in sessions {
+        session.close().wait()?;
+    }
+    store.wait_for_version("2").timeout(TIMEOUT).wait()?;
+    assert_eq!(listed_clients(&cluster), ["worker 2.0.0 1"]);
+    Ok(())
+}
+
+/// VER-8: A migration waits for the version while it holds its lock.
+#[test]
+fn the_sessions_of_the_caller_do_not_count() -> Result<()> {
+    let cluster = open(1, "2");
+    let [caller, other] = [(); 2].map(|()| cluster.connect(&[0], "tool", Access::all()));
+    let guard = caller.lock("migration").acquire().wait()?;
+    guard.store().wait_for_version("2").timeout(TIMEOUT).wait()?;
+    let closed = r#"2.0.0: client "tool" has no version"#;
+    assert_closed(&cluster, &other, "2", closed);
+
+    let _session = other.session(TIMEOUT).wait()?;
+    assert_closed(&cluster, &caller, "2", closed);
+    assert_eq!(listed_clients(&cluster), ["tool none 2"]);
+    Ok(())
+}
+
+/// VER-8: A lease of several days usually holds data, and outlives the client that has granted it.
+#[test]
+fn a_long_lease_counts_only_while_it_holds_a_lock() -> Result<()> {
+    let cluster = open(1, "2");
+    let store = cluster.store(0)?;
+    let batch = cluster.client("batch", Access::all()).wait()?;
+    let session = batch.session(Duration::from_secs(3601)).wait()?;
+    batch.put("data", "").lease(session.lease()).wait()?;
+    store.wait_for_version("2").timeout(TIMEOUT).wait()?;
+    for lock in [batch.lock("own"), batch.lock("etcd").etcd_layout()] {
+        let guard = lock.acquire().session(&session).wait()?;
+        assert_closed(&cluster, &store, "2", r#"2.0.0: client "batch" has no version"#);
+        guard.release().wait()?;
+        store.wait_for_version("2").timeout(TIMEOUT).wait()?;
+    }
     Ok(())
 }
 

@@ -51,7 +51,8 @@ impl_encode!(struct ConnectionVersion { address, application_version });
 pub struct ClientVersion {
     /// The name with which the transport has authenticated the clients.
     pub name: String,
-    /// The [version](crate::client::Connector::application_version) that they have stated.
+    /// The [version](crate::client::Connector::application_version) that they have stated, or
+    /// "none" if they have a session and no version.
     pub application_version: String,
     /// The number of these clients, on all members together.
     pub count: u64,
@@ -61,12 +62,16 @@ impl_encode!(struct ClientVersion { name, application_version, count });
 
 /// Returns the clients with the oldest versions.
 pub(super) fn list_versions(machine: &StateMachine) -> Vec<ClientVersion> {
-    let oldest = machine.leases().client_versions().iter().take(MAX_CLIENT_VERSIONS);
-    Vec::from_iter(oldest.map(|(version, name, count)| ClientVersion {
+    let describe = |name: &[u8], application_version, count| ClientVersion {
         name: text(name),
-        application_version: version.to_string(),
+        application_version,
         count,
-    }))
+    };
+    let unstated = machine.clients_without_version(None).into_iter();
+    let unstated = unstated.map(|(name, count)| describe(&name, "none".to_owned(), count));
+    let stated = machine.leases().client_versions().iter();
+    let stated = stated.map(|(version, name, count)| describe(name, version.to_string(), count));
+    unstated.chain(stated).take(MAX_CLIENT_VERSIONS).collect()
 }
 
 /// Returns the clients that `caller` may see, with up to `max_listed` connections of each name.

@@ -65,6 +65,7 @@ impl ServedClient {
             }
             Lookup::Outdated(mut request) => {
                 request.names_clients &= scope.readable().is_all();
+                request.caller = Some(self.identity());
                 self.forward(request, timeout).await
             }
             Lookup::MemberNames(request) => self.inspect(self.store.submit(request, timeout)).await,

@@ -28,6 +28,7 @@ use crate::api::call::Steps;
 use crate::api::{Access, Store};
 use crate::base::application_code::log_event;
 use crate::base::format::FormatRange;
+use crate::base::ids::Index;
 use crate::base::members::MAX_NAME_BYTES;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -37,6 +38,7 @@ use crate::config::BufferBudget;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValues;
 use crate::requests::{Backend, MAX_RESPONSE_BYTES, max_response_bytes};
+use crate::state_machine::ClientIdentity;
 
 /// The maximum length of the address that a lease keeps. Each IP address with a port fits.
 const MAX_CLIENT_ADDRESS_BYTES: usize = 64;
@@ -202,6 +204,7 @@ impl ClientServer {
         Link::new(MemberLink::new(ServedClient {
             address: address.bytes().take(MAX_CLIENT_ADDRESS_BYTES).collect(),
             version: LinkVersion::default(),
+            origin: AtomicU64::new(0),
             owns_all_leases,
             store: restricted.with_share(name.clone()),
             presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
@@ -241,6 +244,8 @@ struct ServedClient {
     /// Empty if the transport knows no address.
     address: Bytes,
     version: LinkVersion,
+    /// The origin of the last write or renewal on this link, or 0.
+    origin: AtomicU64,
     owns_all_leases: bool,
     /// A handle that is restricted to the client's access rights.
     store: Store,
@@ -301,6 +306,12 @@ impl ServedClient {
         // A larger response becomes an error before its values are read.
         let bytes = bytes.min(max_response_bytes(self.store.backend_limits().max_request_bytes));
         self.scan_lock.run(self.large_response.respond(bytes, produce)).await
+    }
+
+    fn identity(&self) -> ClientIdentity {
+        let origin =
+            Some(self.origin.load(Ordering::Relaxed)).filter(|id| *id != 0).map(Index::new);
+        ClientIdentity { name: self.name.clone(), origin, address: self.address.clone() }
     }
 
     fn ponged_at(&self) -> Instant {

@@ -15,6 +15,7 @@ use crate::api::kv::encode_relayed;
 use crate::api::txn::complete_reads;
 use crate::base::codec::checksum;
 use crate::base::ids::LeaseId;
+use crate::base::sync::atomic::Ordering;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::RESERVED_MARKER;
@@ -22,7 +23,7 @@ use crate::requests::{HolderId, LocalData, Lookup, Response, read, response_lost
 use crate::state_machine::txn::OpCommand;
 use crate::state_machine::{
     ChosenOrigin, ClientStamp, Command, CommandResponse, EncodedCommand, EntryRole, KeyIdentity,
-    Rejection, Turn, TurnQuery, decode_request,
+    Rejection, Turn, TurnQuery, decode_request, join_address,
 };
 
 /// A checked write, and what the member needs to complete its response.
@@ -90,7 +91,8 @@ impl ServedClient {
             log_administration(&self.store, &name, format!("revoke the lease {lease}"));
         }
         let is_grant = matches!(command, Command::Grant { .. });
-        let address = if is_grant { self.address.clone() } else { Bytes::new() };
+        let address = if is_grant { join_address(&self.address, origin) } else { Bytes::new() };
+        self.origin.store(origin.get(), Ordering::Relaxed);
         restriction.client =
             Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark, address });
 

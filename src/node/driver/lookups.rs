@@ -82,7 +82,12 @@ pub(super) fn run(core: &Core, lookup: &Lookup) -> Result<Response> {
             request.respond(machine.leases().clients_of(&leases).into_iter().collect())
         }
         Lookup::Outdated(request) => {
-            request.respond(machine.describe_outdated(&request.version, request.names_clients))
+            let caller = request.caller.as_ref();
+            request.respond(machine.describe_outdated(
+                &request.version,
+                request.names_clients,
+                caller,
+            ))
         }
         Lookup::MemberNames(request) => {
             let members = core.member_list().members.into_iter();

@@ -14,7 +14,7 @@ use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::requests::LeaseState;
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
-use crate::state_machine::{Turn, TurnQuery};
+use crate::state_machine::{ClientIdentity, Turn, TurnQuery};
 
 /// The maximum number of leases for which a member looks up client names in one step.
 pub const MAX_NAMED_LEASES: usize = 1_000;
@@ -70,8 +70,10 @@ requests! {
     /// result but `Granted` is linearizable.
     CurrentTurn { query: TurnQuery } -> Turn;
     /// Describes the members and the clients whose application is older than `version`. The result
-    /// is linearizable. A client sends it from format 2 on.
-    Outdated { version: ApplicationVersion, names_clients: bool } -> Vec<String>;
+    /// is linearizable. A client sends it from format 2 on, and its member fills in `caller`.
+    Outdated {
+        version: ApplicationVersion, names_clients: bool, caller: Option<ClientIdentity>
+    } -> Vec<String>;
 }
 
 // The missing tags belong to `ChangeWait`.
@@ -98,7 +100,7 @@ impl_encode!(struct MemberNames);
 impl_encode!(struct Clock);
 impl_encode!(struct ClientNames { keys });
 impl_encode!(struct CurrentTurn { query });
-impl_encode!(struct Outdated { version, names_clients });
+impl_encode!(struct Outdated { version, names_clients; skip caller });
 
 /// How recent the state of a member must be for a read. By default, the read is linearizable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

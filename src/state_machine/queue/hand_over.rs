@@ -129,12 +129,12 @@ impl StateMachine {
         self.jobs.take_supplied_queues();
     }
 
-    /// Identifies the process of a worker. Clients with one name and one address count as one.
+    /// Identifies the process of a worker. Clients with one name and stored address count as one.
     fn process_of(&self, member: NodeId, lease: LeaseId) -> u32 {
         let lease = self.leases().get(lease).expect("the claim has checked its lease");
         let seed = if lease.owner.is_empty() { member.get() } else { 0 };
         let name = XxHash3_64::oneshot_with_seed(seed, &lease.owner);
-        (XxHash3_64::oneshot_with_seed(name, &lease.address) >> u32::BITS) as u32
+        (XxHash3_64::oneshot_with_seed(name, &lease.stored_address) >> u32::BITS) as u32
     }
 
     /// Hands over the jobs of the queues in which this entry has made a job ready.

@@ -208,9 +208,9 @@ impl Connect {
     /// States the [version of your application](quorate::Config::application_version) in this
     /// client, usually `env!("CARGO_PKG_VERSION")`.
     ///
-    /// The client then counts for [`Store::wait_for_version`], and keeps a session for that. So
-    /// state a version only if the client shares its version numbers with the replicas. An invalid
-    /// version fails the call with [`Config`](ErrorKind::Config).
+    /// The client keeps a session that states it for [`Store::wait_for_version`], so use the
+    /// version numbers of the replicas. Without a version, a client with a session counts as the
+    /// oldest. An invalid version fails the call with [`Config`](ErrorKind::Config).
     pub fn application_version(mut self, version: impl Into<String>) -> Self {
         if let Some(Ok(connector)) = &mut self.connector {
             connector.application_version = Some(version.into());

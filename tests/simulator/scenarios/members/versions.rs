@@ -79,6 +79,25 @@ fn an_old_client_counts_while_it_moves_and_until_its_session_expires() {
     assert!(is_open());
 }
 
+/// VER-8
+#[test]
+fn the_sessions_of_a_client_stay_its_own_when_it_moves() {
+    let scenario = MemberScenario::with(3, version_2);
+    let new = scenario.connect_with_version("new", Access::all(), "2").wait().unwrap();
+    let caller = scenario.connect("caller", Access::all()).wait().unwrap();
+    let _migration = caller.lock("migration").acquire().wait().unwrap();
+    for client in ["new", "caller"] {
+        scenario.reset_connection(client).unwrap();
+    }
+    let _held = new.lock("work").acquire().wait().unwrap();
+    let [for_caller, for_new] = [&caller, &new].map(|store| scenario.gate(store));
+    scenario.wait_until(&for_caller);
+    scenario.advance(ELECTION * 3);
+    assert!(!for_new());
+    scenario.crash_client("caller").unwrap();
+    scenario.wait_until(&for_new);
+}
+
 /// VER-3: The outage is longer than the TTL of the session, and the client returns late.
 #[test]
 fn an_old_client_counts_through_an_outage() {

@@ -367,6 +367,6 @@ fn the_frames_of_a_member_match_their_fixture() {
     assert_fixture_of(Format::SECOND, "member-frames", [risen, handed, outdated].map(encode));
     let wait = wait::HandOver { queue: "queue".into(), lease: LEASE, after: REVISION }.into();
     let version = crate::config::parse_version_setting("1.2.3").unwrap();
-    let outdated = read::Outdated { version, names_clients: true }.into();
+    let outdated = read::Outdated { version, names_clients: true, caller: None }.into();
     assert_fixture_of(Format::SECOND, "lookups", [wait, outdated].iter().filter_map(encode_lookup));
 }

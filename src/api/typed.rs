@@ -206,19 +206,22 @@ fn recode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<S
 /// - It writes what has changed, and removes what the type no longer writes, with all its contents.
 /// - It writes a known field that the record lacks, unless the field is `null`.
 /// - Everything else stays as it is stored: unknown fields, also nested ones, variants that
-///   `#[serde(other)]` has caught, and fields that the type never writes. The unknown fields beside
-///   the `tag` of an enum stay when its variant changes.
+///   `#[serde(other)]` has caught, and fields that the type never writes. A field that the type
+///   never reads is written only if it differs from its default.
 /// - In an array, an unchanged element keeps its unknown fields wherever it moves, and so does an
-///   element that is changed in place. A new element in the place of an old one counts as a change.
-/// - If the same edit adds or removes elements beside a changed one, or in a set, the first field
-///   that differs in all elements identifies it. So declare an id first.
+///   element of a list that is changed in place. If the same edit adds or removes its neighbors,
+///   the first field that differs in all elements identifies it. So declare an id first.
 /// - The result decodes to the new value. So the old name of a field with an `alias` goes.
+///
+/// **An edit sees only values, so another object in the place of an old one counts as a change.**
+/// That object inherits the unknown fields. This applies to a field, to another variant of an enum
+/// with a `tag`, and to an element of a list, unless the element has several values and keeps none.
+/// To prevent it, remove the old object in an edit of its own, or use a map with ids as keys.
 ///
 /// An edit never fails because of an unknown part. It drops the part and logs a warning if the
 /// result would not decode to the new value, or if it cannot identify the part's element. That can
 /// happen if one edit both changes and moves elements, or removes one of several neighbors that the
-/// type cannot tell apart. An unknown variant is then stored as the variant that has caught it. A
-/// map with ids as keys avoids all this.
+/// type cannot tell apart. An unknown variant is then stored as the variant that has caught it.
 pub struct TypedStore<T, C = Json> {
     store: Store,
     codec: Arc<C>,
@@ -555,13 +558,12 @@ fn edited(
     new: Bytes,
 ) -> Bytes {
     let Some(recode) = recode else { return if read == Some(&new) { stored.clone() } else { new } };
-    let read = match read
-        .map_or_else(|| recode(stored).map(Cow::Owned), |read| Ok(String::from_utf8_lossy(read)))
-    {
-        Ok(read) => read,
-        // The transaction has replaced the value that it has read by a value of another type.
-        Err(_) => return new,
+    let read = match read {
+        Some(read) => Ok(String::from_utf8_lossy(read)),
+        None => recode(stored).map(Cow::Owned),
     };
+    // The transaction can have replaced the value that it has read by a value of another type.
+    let Ok(read) = read else { return new };
     // `serde_json` does not check the UTF-8 of the strings that it skips.
     let result =
         edit::edit(recode, &String::from_utf8_lossy(stored), &read, &String::from_utf8_lossy(&new));

@@ -238,6 +238,11 @@ fn only_the_first_distinct_field_identifies_a_changed_element() {
             Warning(r#"[{"id":2,"n":1},{"id":1,"n":2}]"#);
         Vec<Point>: RANKED, |list| *list = vec![point(2, 1), point(3, 2)] =>
             Warning(r#"[{"id":2,"n":1},{"id":3,"n":2}]"#);
+        Vec<Point>: RANKED, |list| list[1] = point(3, 3) =>
+            Warning(r#"[{"id":1,"n":1,"x":1},{"id":3,"n":3}]"#);
+        Vec<Point>: RANKED, |list| list[1].id = 3 =>
+            Silently(r#"[{"id":1,"n":1,"x":1},{"id":3,"n":2,"x":2}]"#);
+        Vec<Point>: RANKED, |list| *list = vec![point(1, 2)] => Warning(r#"[{"id":1,"n":2}]"#);
         Vec<Point>: RANKED, |list| *list = vec![point(3, 1)] => Warning(r#"[{"id":3,"n":1}]"#);
         Vec<Point>: r#"[{"id":1,"n":0,"x":1}]"#, |list| *list = vec![point(1, 1), point(2, 0)] =>
             Silently(r#"[{"id":1,"n":1,"x":1},{"id":2,"n":0}]"#);
@@ -286,10 +291,9 @@ fn an_edit_of_a_set_does_not_depend_on_its_order() {
     const POINTS: &str = r#"[{"id":1,"n":0,"x":1},{"id":3,"n":0,"x":3}]"#;
     const OTHER: &str = r#"{"id":3,"n":0,"x":3}"#;
     let (_cluster, store) = Via::Node.open_single();
-    for (new, expected) in [
-        (Point { id: 2, n: 0 }, r#"{"id":2,"n":0}"#),
-        (Point { id: 1, n: 5 }, r#"{"id":1,"n":5,"x":1}"#),
-    ] {
+    for (new, expected) in
+        [(Point { id: 2, n: 0 }, r#"{"id":2,"n":0}"#), (Point { id: 1, n: 5 }, r#"{"id":1,"n":5}"#)]
+    {
         let old = Point { id: 1, n: 0 };
         let hashed = |set: &mut HashSet<Point>| assert!(set.remove(&old) && set.insert(new));
         check(&store, POINTS, hashed, &[expected, OTHER]);

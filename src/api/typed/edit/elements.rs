@@ -23,8 +23,6 @@ pub(super) type Origins = Vec<Option<usize>>;
 pub(super) enum ElementPlaces {
     /// The caller has chosen the places, so a changed element stays between its neighbors.
     List,
-    /// A set has chosen them, so only keys count.
-    Set,
     /// The type has decoded the elements, and may have kept their places.
     Decoded,
 }
@@ -141,8 +139,15 @@ impl ElementMatching {
             return;
         }
         let links = ElementLinks::new(old, new);
-        let gaps = if places == ElementPlaces::Set { Vec::new() } else { self.gaps() };
-        if places != ElementPlaces::List {
+        // An element with several values that keeps none of them is another element.
+        let is_replaced = |old_index: usize, new_index: usize| {
+            let [old, new] = [&old[old_index], &new[new_index]];
+            places == ElementPlaces::List
+                && old.len().min(new.len()) > 1
+                && old.iter().all(|leaf| new.binary_search(leaf).is_err())
+        };
+        let gaps = self.gaps();
+        if places == ElementPlaces::Decoded {
             for (old, new) in
                 links.by_key.iter().enumerate().filter_map(|(old, new)| Some((old, (*new)?)))
             {
@@ -156,10 +161,14 @@ impl ElementMatching {
                 let in_place = news.start + (old - olds.start);
                 if let Some(new) = links.by_key[old] {
                     // A counter can take the value of a neighbor, which key and place outweigh.
-                    if news.contains(&new) && (new == in_place || links.are_exclusive(old, new)) {
+                    let has_stayed = new == in_place && olds.len() <= news.len();
+                    if news.contains(&new) && (has_stayed || links.are_exclusive(old, new)) {
                         self.pair(old, new);
                     }
-                } else if olds.len() == news.len() && links.are_exclusive(old, in_place) {
+                } else if olds.len() == news.len()
+                    && links.are_exclusive(old, in_place)
+                    && !is_replaced(old, in_place)
+                {
                     self.pair(old, in_place);
                 }
             }

@@ -234,9 +234,8 @@ impl<'a> JsonEditor<'a, '_> {
         matching.pair_equal(&read_texts, &new_texts, &stored_text);
         // The maps and sets in an element can have a new order.
         matching.pair_equal(&read_leaves, &new_leaves, &stored_text);
-        if matching.is_incomplete() && self.shape.sets.contains(&read[0].id()) {
-            matching.pair_changed(&read_leaves, &new_leaves, ElementPlaces::Set);
-        } else if matching.is_incomplete() {
+        // A set has no places, and its elements never change.
+        if matching.is_incomplete() && !self.shape.sets.contains(&read[0].id()) {
             self.notes.changed_arrays.push(read[0]);
             matching.pair_changed(&read_leaves, &new_leaves, ElementPlaces::List);
         }

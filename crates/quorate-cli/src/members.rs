@@ -164,9 +164,12 @@ pub(crate) fn raise_format(cluster: &Cluster, out: &mut Output) -> Result<()> {
     ensure!(rise.remaining.is_some(), "the format cannot rise yet: it rises {rise}");
     let format = rise.format;
     out.confirm(format_args!(
-        "raise the format from {before} to {format}, after which older releases cannot start"
+        "raise the format from {before} now (it would rise {rise}), after which older releases \
+         cannot start"
     ))?;
-    cluster.on_node(out, |_, node| Ok(node.admin.raise_format(format)?))
+    cluster.on_node(out, |_, node| Ok(node.admin.raise_format(format)?))?;
+    out.note(format_args!("the cluster has format {format}"));
+    Ok(())
 }
 
 pub(crate) fn members(

@@ -131,8 +131,9 @@ fn status_says_when_the_format_rises_and_an_operator_raises_it_sooner() {
     assert_eq!(rise(&member), pending);
     member.check(&["status"], 0, "to 2 in 60 min");
     member.check(&["raise-format"], 2, "older releases cannot start: pass --yes");
+    member.check(&["raise-format"], 2, "in 60 min of serving on a");
     assert_eq!(member.node.status().format.get(), 1);
-    member.check(&["raise-format", "--yes"], 0, "");
+    member.check(&["raise-format", "--yes"], 0, "the cluster has format 2");
     assert_eq!(rise(&member), (json!(2), Value::Null));
     member.check(&["raise-format"], 0, "no rise is pending");
 }

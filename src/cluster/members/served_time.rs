@@ -18,7 +18,7 @@
 
 use std::time::Duration;
 
-use crate::base::format::{Format, FormatRise};
+use crate::base::format::{Format, FormatRange, FormatRise};
 use crate::base::time::Instant;
 use crate::cluster::replication::Context;
 use crate::state_machine::{Member, StateMachine};
@@ -36,6 +36,8 @@ pub struct ServedTime {
     is_continued: bool,
     /// Whether this boot has logged that the format will rise.
     is_reported: bool,
+    /// The newest format that all members have announced. The hour begins anew when it rises.
+    common_format: Option<Format>,
     ticked_at: Option<Instant>,
 }
 
@@ -50,14 +52,22 @@ impl ServedTime {
         let Some(own) = members.get(cx.identity.node) else { return };
         if own.boot != cx.identity.boot && own.formats.is_some() {
             self.minutes = continued_minutes(cx, own);
+            // A complete hour counts again as soon as this boot serves. Otherwise members that
+            // restart in turn would never all have one.
+            let was_complete = self.minutes > 0 && own.served_minutes() >= RISE_MINUTES;
+            self.begun = if was_complete { cx.settings.rise_minute } else { Duration::ZERO };
             self.is_continued = true;
         } else if own.boot == cx.identity.boot && !self.is_continued {
             let counts = members.iter().map(|member| continued_minutes(cx, member));
             self.minutes = counts.max().unwrap_or(0);
             self.is_continued = true;
         }
-        if !is_counting(cx, machine) {
-            *self = Self { is_continued: self.is_continued, ..Self::default() };
+        let common =
+            members.iter().filter_map(|member| member.formats).map(FormatRange::newest).min();
+        let previous = std::mem::replace(&mut self.common_format, common);
+        if !is_counting(cx, machine) || previous.is_some_and(|previous| Some(previous) < common) {
+            *self =
+                Self { is_continued: self.is_continued, common_format: common, ..Self::default() };
         }
     }
 
@@ -101,8 +111,8 @@ fn is_counting(cx: &Context, machine: &StateMachine) -> bool {
 
 /// Returns how much of the count of `member` this boot may continue.
 ///
-/// Minutes with an older release prove nothing about this one. And each boot serves the last minute
-/// itself, because its first announcement can precede the entry that tells it of a rollback.
+/// Minutes with an older release prove nothing about this one. And a boot completes the hour only
+/// when it serves, because its first announcement can precede the entry with a rollback.
 fn continued_minutes(cx: &Context, member: &Member) -> u8 {
     let newest = cx.settings.agreed_formats.newest();
     let has_same_formats = member.formats.is_some_and(|formats| formats.contains(newest));
@@ -114,7 +124,7 @@ fn continued_minutes(cx: &Context, member: &Member) -> u8 {
 pub fn describe_rise(cx: &Context, machine: &StateMachine) -> Option<FormatRise> {
     let next = machine.format().next();
     let bound = machine.members().iter().filter(|member| member.incarnation.is_some());
-    let newest = |member: &Member| member.formats.map_or(Format::FIRST, |formats| formats.newest());
+    let newest = |member: &Member| member.formats.map_or(Format::FIRST, FormatRange::newest);
     if bound.clone().map(newest).max()?.max(cx.settings.formats.newest()) < next {
         return None;
     }

@@ -93,6 +93,30 @@ fn restarts_do_not_begin_the_hour_anew() {
     }
 }
 
+/// BST-26: There is no minute in which no member restarts.
+#[test]
+fn staggered_restarts_do_not_postpone_the_rise() {
+    let cluster = SlowCluster::new(3, u8::MAX);
+    for name in ALL.iter().cycle().take(140) {
+        cluster.install(name, NEXT_RELEASE);
+        cluster.0.run_for(MINUTE * 5 / 6).unwrap();
+    }
+    assert_eq!(cluster.format(), TRIAL_FORMAT);
+}
+
+/// BST-26: The replacement has not served with the newest release.
+#[test]
+fn a_further_upgrade_of_a_member_without_a_disk_begins_the_hour_anew() {
+    let cluster = SlowCluster::new(3, Format::FIRST.get());
+    for (name, release) in ALL.into_iter().zip([NEXT_RELEASE, NEXT_RELEASE, THIS_RELEASE]) {
+        cluster.install(name, release);
+    }
+    cluster.run_minutes(50);
+    cluster.0.wipe("c").unwrap();
+    cluster.install("c", NEXT_RELEASE);
+    cluster.assert_rise_after(58);
+}
+
 /// BST-26
 #[test]
 fn members_that_often_lose_their_disks_do_not_begin_the_hour_anew() {

@@ -516,6 +516,23 @@ fn a_cut_group_lists_the_members_with_the_rarest_values() -> Result<()> {
     Ok(())
 }
 
+/// ALM-27: Each value has an address, so none is rarer than the others.
+#[test]
+fn a_cut_group_lists_the_members_that_have_changed_their_values() -> Result<()> {
+    let (_dir, node) = bootstrapped_node();
+    let store = node.store();
+    let lease = store.grant(TIMEOUT * 9).wait()?.id;
+    for number in 0..25 {
+        register(&store, lease, &format!("{number:02}"), format!("{number} serving").as_bytes())
+            .wait()?;
+    }
+    register(&store, lease, "23", b"23 draining").wait()?;
+    let overview = node.monitor().overview().wait()?;
+    let names = Vec::from_iter(overview.groups[0].members.iter().map(|member| &member.name));
+    assert_eq!(names[..3], ["23", "00", "01"]);
+    Ok(())
+}
+
 /// ALM-27, VER-7
 #[test]
 fn a_client_has_its_version_beside_its_address_also_after_it_has_reconnected() -> Result<()> {

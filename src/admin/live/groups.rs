@@ -1,6 +1,8 @@
 //! Describes the groups that the scan of an overview has found, and their members.
 
 use bytes::Bytes;
+use std::cmp::Reverse;
+
 
 use super::Monitor;
 use super::overview::text;
@@ -17,6 +19,9 @@ use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 
 /// An overview leaves out a larger value, so that a few members cannot use up the room for values.
 const MAX_VALUE_BYTES: usize = 4 << 10;
+
+/// To find the rarest values, an overview loads up to this many times the bytes that it may list.
+const LOADED_VALUES_FACTOR: usize = 4;
 
 /// A [group](crate::group) in an [`Overview`](super::Overview).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,7 +126,12 @@ impl FoundGroups {
         mut value_room: usize,
     ) -> Result<Vec<GroupSummary>> {
         let groups = self.groups.into_iter();
-        groups.map(|group| group.summarize(monitor, view, max_listed, &mut value_room)).collect()
+        let mut load_room = value_room.saturating_mul(LOADED_VALUES_FACTOR);
+        groups
+            .map(|group| {
+                group.summarize(monitor, view, max_listed, &mut value_room, &mut load_room)
+            })
+            .collect()
     }
 }
 
@@ -132,6 +142,7 @@ impl FoundGroup {
         view: &StateView,
         max_listed: Option<usize>,
         value_room: &mut usize,
+        load_room: &mut usize,
     ) -> Result<GroupSummary> {
         let member_count = self.registrations.len();
         // Each registration has the size of its whole value beside it.
@@ -140,8 +151,9 @@ impl FoundGroup {
         let mut room = *value_room;
         for kv in self.registrations {
             let value_bytes = kv.value_len();
-            if value_bytes <= MAX_VALUE_BYTES.min(room) {
+            if value_bytes <= MAX_VALUE_BYTES.min(room).min(*load_room) {
                 room -= value_bytes;
+                *load_room -= value_bytes;
                 compared.push(kv);
             } else {
                 registrations.push((value_bytes, kv.without_value()));
@@ -152,6 +164,11 @@ impl FoundGroup {
 
         registrations.sort_by_cached_key(|(_, kv)| registered_name(kv.key()));
         if let Some(max) = max_listed {
+            if member_count > max {
+                // Values with an address are all equally rare, so the latest changes decide then.
+                registrations
+                    .sort_by_key(|(_, kv)| Reverse((kv.version() > 1).then(|| kv.mod_revision())));
+            }
             sort_rarest_first(&mut registrations, |(value_bytes, kv)| {
                 (kv.value_len() == *value_bytes).then(|| kv.value_bytes())
             });

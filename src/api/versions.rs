@@ -32,6 +32,9 @@ impl Store {
     ///   example for a lock or a worker. A lease with a TTL above an hour counts only while it has
     ///   a lock, a job or another role. The caller's own leases do not count, and the CLI has none.
     ///
+    /// After a client has reconnected, its own sessions can delay its call until their next
+    /// renewal. So can a session that a member of an earlier release has granted, until it ends.
+    ///
     /// The check is linearizable, and costs one read if no process is older. Otherwise the call
     /// repeats it twice per election timeout. It has no [timeout](Call::timeout) by default, and
     /// needs no rights. It does not keep an older version from starting afterwards.

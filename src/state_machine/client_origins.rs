@@ -176,10 +176,6 @@ impl ClientOrigins {
         }
     }
 
-    pub(super) fn contains(&self, id: Index) -> bool {
-        self.by_id.contains_key(&id)
-    }
-
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (Index, &ClientOrigin)> {
         self.by_id.iter().map(|(id, origin)| (*id, origin))
     }

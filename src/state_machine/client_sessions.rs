@@ -8,11 +8,13 @@
 //!   lease   owner    address               scope
 //!     7     worker   10.0.0.7:51000 #2a    version/1.2.0
 //!     8     worker   10.0.0.7:51388 #2a                    the same client, after a failover
-//!     9     worker   10.0.0.7:51002 #31                    another client, without a version
+//!     9     worker   10.0.0.7:51388 #2a+                   the member has learned its version
+//!    10     worker   10.0.0.7:51002 #31                    another client, without a version
 //! ```
 //!
-//! A lease has no usable origin if a member of an earlier release has relayed it, or if the cluster
-//! has evicted the origin. Its name and its host then identify its client.
+//! A lease with `+` never counts, so it can outlive its client. A lease has no origin if a member
+//! of an earlier release has relayed it. Only its whole address then identifies its client, because
+//! a gate that opens early is worse than one that waits for a restart.
 //!
 //! The state does not tell a session from a lease that its client renews by hand, so both count. No
 //! effect of an entry depends on this module.
@@ -32,20 +34,32 @@ use crate::base::ids::{Index, LeaseId};
 /// What stands between the address and the origin.
 const ORIGIN_SEPARATOR: &[u8] = b" #";
 
-/// The number of keys of a long lease among which a lock or a claim is found.
-const MAX_EXAMINED_KEYS: usize = 64;
+/// What follows the origin of a client that has stated a version.
+const VERSION_MARK: &str = "+";
 
-/// Returns the address that a grant of the client with `origin` stores.
-pub fn join_address(address: &[u8], origin: Index) -> Bytes {
-    [address, ORIGIN_SEPARATOR, format!("{:x}", origin.get()).as_bytes()].concat().into()
+/// What the member that relays a grant knows about the client, in addition to its address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GrantingClient {
+    pub origin: Index,
+    pub has_version: bool,
+}
+
+/// Returns the address that a grant of `client` stores.
+pub fn join_address(address: &[u8], client: GrantingClient) -> Bytes {
+    let mark = if client.has_version { VERSION_MARK } else { "" };
+    [address, ORIGIN_SEPARATOR, format!("{:x}{mark}", client.origin.get()).as_bytes()]
+        .concat()
+        .into()
 }
 
 /// Reverses [`join_address`].
-pub(super) fn split_address(stored: &Bytes) -> (Bytes, Option<Index>) {
+pub(super) fn split_address(stored: &Bytes) -> (Bytes, Option<GrantingClient>) {
     let split = || {
         let end = stored.windows(ORIGIN_SEPARATOR.len()).rposition(|at| at == ORIGIN_SEPARATOR)?;
-        let digits = str::from_utf8(&stored[end + ORIGIN_SEPARATOR.len()..]).ok()?;
-        Some((stored.slice(..end), Some(Index::new(u64::from_str_radix(digits, 16).ok()?))))
+        let suffix = str::from_utf8(&stored[end + ORIGIN_SEPARATOR.len()..]).ok()?;
+        let marked = suffix.strip_suffix(VERSION_MARK);
+        let origin = Index::new(u64::from_str_radix(marked.unwrap_or(suffix), 16).ok()?);
+        Some((stored.slice(..end), Some(GrantingClient { origin, has_version: marked.is_some() })))
     };
     split().unwrap_or_else(|| (stored.clone(), None))
 }
@@ -61,14 +75,8 @@ pub struct ClientIdentity {
 
 impl ClientIdentity {
     fn of(lease: &Lease) -> Self {
-        let (name, address) = (lease.owner.clone(), lease.address.clone());
-        Self { name, origin: lease.client_origin, address }
-    }
-
-    /// Returns the address without its port.
-    fn host(&self) -> &[u8] {
-        let end = self.address.iter().rposition(|byte| *byte == b':');
-        &self.address[..end.unwrap_or(self.address.len())]
+        let origin = lease.client.map(|client| client.origin);
+        Self { name: lease.owner.clone(), origin, address: lease.address.clone() }
     }
 }
 
@@ -79,24 +87,38 @@ pub(super) struct ClientSessions {
     versions: BTreeMap<ClientIdentity, u64>,
     /// The number of each client's other leases, up to [`MAX_TTL_MS`].
     sessions: BTreeMap<ClientIdentity, u64>,
-    /// The longer leases. Most of them keep data, and outlive their client.
-    long: BTreeSet<LeaseId>,
+    /// The number of locks, claims and other roles of each longer lease that has some. The other
+    /// long leases keep data, and outlive their client.
+    role_keys: BTreeMap<LeaseId, u64>,
 }
 
 impl ClientSessions {
-    pub(super) fn insert(&mut self, id: LeaseId, lease: &Lease) {
-        if lease.owner.is_empty() || lease.is_implicit() {
-            return;
-        }
-        if lease.ttl > MAX_TTL_MS {
-            self.long.insert(id);
-        } else {
+    pub(super) fn insert(&mut self, lease: &Lease) {
+        if is_listed(lease) {
             *self.count_of(lease).or_default() += 1;
         }
     }
 
-    pub(super) fn remove(&mut self, id: LeaseId, lease: &Lease) {
-        if lease.owner.is_empty() || lease.is_implicit() || self.long.remove(&id) {
+    /// Records that a key was attached to a lease, or detached from it.
+    pub(super) fn on_key(&mut self, id: LeaseId, lease: &Lease, key: &[u8], is_attached: bool) {
+        let is_role = || reserved_prefix_len(key).is_some() || is_holder_key(key, id);
+        if lease.ttl <= MAX_TTL_MS || !may_lack_version(lease) || !is_role() {
+            return;
+        }
+        let count = self.role_keys.entry(id).or_default();
+        *count = if is_attached { *count + 1 } else { count.saturating_sub(1) };
+        if *count == 0 {
+            self.role_keys.remove(&id);
+        }
+    }
+
+    /// Forgets the keys of a lease that has ended.
+    pub(super) fn forget_keys(&mut self, id: LeaseId) {
+        self.role_keys.remove(&id);
+    }
+
+    pub(super) fn remove(&mut self, lease: &Lease) {
+        if !is_listed(lease) {
             return;
         }
         let Entry::Occupied(mut count) = self.count_of(lease) else {
@@ -115,30 +137,45 @@ impl ClientSessions {
     }
 }
 
+fn may_lack_version(lease: &Lease) -> bool {
+    !lease.owner.is_empty() && !lease.client.is_some_and(|client| client.has_version)
+}
+
+/// Returns whether a lease belongs to `versions` or to `sessions` of [`ClientSessions`].
+fn is_listed(lease: &Lease) -> bool {
+    let is_relevant = may_lack_version(lease) || lease.stated_version().is_some();
+    is_relevant && !lease.owner.is_empty() && !lease.is_implicit() && lease.ttl <= MAX_TTL_MS
+}
+
 /// The clients whose sessions do not count, each by its name and one further fact.
 #[derive(Default)]
 struct ExemptClients<'a> {
     origins: BTreeSet<(&'a [u8], Index)>,
-    hosts: BTreeSet<(&'a [u8], &'a [u8])>,
-    /// The hosts of those clients that cannot be recognized by an origin.
-    hosts_without_origin: BTreeSet<(&'a [u8], &'a [u8])>,
+    addresses: BTreeSet<(&'a [u8], &'a [u8])>,
+    /// The addresses of those clients that cannot be recognized by an origin.
+    addresses_without_origin: BTreeSet<(&'a [u8], &'a [u8])>,
 }
 
 impl<'a> ExemptClients<'a> {
     fn insert(&mut self, client: &'a ClientIdentity) {
-        self.origins.extend(client.origin.map(|origin| (&client.name[..], origin)));
+        let name = &client.name[..];
         // A put with a TTL stores no address, and a session can adopt its lease.
-        self.hosts.extend([(&client.name[..], client.host()), (&client.name[..], &b""[..])]);
+        self.addresses.extend([(name, &client.address[..]), (name, &b""[..])]);
+        if let Some(origin) = client.origin {
+            self.origins.insert((name, origin));
+        } else if !client.address.is_empty() {
+            self.addresses_without_origin.insert((name, &client.address));
+        }
     }
 
-    fn contains(&self, client: &ClientIdentity, usable_origin: Option<Index>) -> bool {
-        let host = (&client.name[..], client.host());
-        match usable_origin {
+    fn contains(&self, client: &ClientIdentity) -> bool {
+        let name = &client.name[..];
+        match client.origin {
             Some(origin) => {
-                self.origins.contains(&(host.0, origin))
-                    || self.hosts_without_origin.contains(&host)
+                self.origins.contains(&(name, origin))
+                    || self.addresses_without_origin.contains(&(name, &client.address[..]))
             }
-            None => self.hosts.contains(&host),
+            None => self.addresses.contains(&(name, &client.address[..])),
         }
     }
 }
@@ -147,40 +184,28 @@ impl StateMachine {
     /// Returns the number of clients of each name that have a session and no version, without
     /// `caller`.
     ///
-    /// This visits each client that has a lease, and each long lease of a client.
+    /// This visits each client that has a session.
     pub fn clients_without_version(&self, caller: Option<&ClientIdentity>) -> BTreeMap<Bytes, u64> {
         let leases = self.leases();
-        let ClientSessions { versions, sessions, long } = leases.client_sessions();
-        let usable_origin =
-            |client: &ClientIdentity| client.origin.filter(|id| self.state.clients.contains(*id));
-
+        let ClientSessions { versions, sessions, role_keys } = leases.client_sessions();
         let mut exempt = ExemptClients::default();
         for client in versions.keys().chain(caller) {
             exempt.insert(client);
         }
-        let unrecognizable = versions.keys().filter(|client| usable_origin(client).is_none());
-        exempt.hosts_without_origin =
-            unrecognizable.map(|client| (&client.name[..], client.host())).collect();
 
-        let holding = long.iter().filter_map(|id| leases.get(*id).filter(|it| holds(*id, it)));
-        let holders = Vec::from_iter(holding.map(ClientIdentity::of));
+        let long = role_keys.keys().filter_map(|id| leases.get(*id));
+        let holders =
+            Vec::from_iter(long.filter(|lease| !lease.is_implicit()).map(ClientIdentity::of));
         let mut counted = BTreeSet::new();
         let mut counts = BTreeMap::new();
         for client in sessions.keys().chain(&holders) {
-            let process =
-                (&client.name, client.origin, client.origin.is_none().then(|| client.host()));
-            if !exempt.contains(client, usable_origin(client)) && counted.insert(process) {
+            let address = client.origin.is_none().then_some(&client.address);
+            if !exempt.contains(client) && counted.insert((&client.name, client.origin, address)) {
                 *counts.entry(client.name.clone()).or_default() += 1;
             }
         }
         counts
     }
-}
-
-/// Returns whether a lease has a lock, a claim or another role.
-fn holds(id: LeaseId, lease: &Lease) -> bool {
-    let mut keys = lease.keys().take(MAX_EXAMINED_KEYS);
-    keys.any(|key| reserved_prefix_len(key).is_some() || is_holder_key(key, id))
 }
 
 #[cfg(test)]
@@ -194,27 +219,31 @@ mod tests {
     #[test]
     fn an_address_keeps_its_text_with_and_without_an_origin() {
         for address in ["", "[::1]:7001", "pipe #x"] {
-            let joined = join_address(address.as_bytes(), Index::new(u64::MAX));
-            assert_eq!(split_address(&joined), (address.into(), Some(Index::new(u64::MAX))));
+            for has_version in [false, true] {
+                let client = GrantingClient { origin: Index::new(u64::MAX), has_version };
+                let joined = join_address(address.as_bytes(), client);
+                assert_eq!(split_address(&joined), (address.into(), Some(client)));
+            }
             assert_eq!(split_address(&address.into()), (address.into(), None));
         }
     }
 
     /// VER-8
     #[test]
-    fn the_host_identifies_a_client_only_without_an_origin() {
+    fn the_address_identifies_a_client_only_without_an_origin() {
         let known = client("10.0.0.1:5", Some(7));
         let mut exempt = ExemptClients::default();
         exempt.insert(&known);
         for (other, expected) in [
             (client("10.0.0.2:6", Some(7)), true),
             (client("10.0.0.1:5", Some(8)), false),
-            (client("10.0.0.1:6", None), true),
+            (client("10.0.0.1:5", None), true),
+            (client("10.0.0.1:6", None), false),
             (client("10.0.0.2:5", None), false),
             (client("", None), true),
             (ClientIdentity { name: "b".into(), ..known.clone() }, false),
         ] {
-            assert_eq!(exempt.contains(&other, other.origin), expected, "{other:?}");
+            assert_eq!(exempt.contains(&other), expected, "{other:?}");
         }
     }
 }

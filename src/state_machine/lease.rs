@@ -82,7 +82,7 @@ use triomphe::Arc;
 use twox_hash::XxHash3_64;
 
 use self::attached_keys::AttachedKeys;
-use super::client_sessions::{ClientSessions, split_address};
+use super::client_sessions::{ClientSessions, GrantingClient, split_address};
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
 use super::processes::ProcessTable;
@@ -279,8 +279,8 @@ pub struct LeaseOrigin {
     pub owner: Bytes,
     /// The address from which that client requested the lease, or empty if it is unknown.
     pub address: Bytes,
-    /// The origin of that client's writes, if the member that relayed the grant has added it.
-    pub(super) client_origin: Option<Index>,
+    /// What the member that relayed the grant has added about that client.
+    pub(super) client: Option<GrantingClient>,
     /// The two previous fields, as the grant has them. Only this field is stored and hashed.
     pub(super) stored_address: Bytes,
 }
@@ -291,8 +291,8 @@ impl LeaseOrigin {
         let hash = fields.into_iter().fold(0, XxHash3_64::oneshot_with_seed);
         // A slice would keep the whole log entry or snapshot in memory.
         let [scope, owner, stored_address] = fields.map(Bytes::copy_from_slice);
-        let (address, client_origin) = split_address(&stored_address);
-        Arc::new(Self { hash, scope, owner, address, client_origin, stored_address })
+        let (address, client) = split_address(&stored_address);
+        Arc::new(Self { hash, scope, owner, address, client, stored_address })
     }
 }
 
@@ -334,7 +334,7 @@ impl LeaseTable {
             self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) + lease.bytes());
         }
         self.client_versions.insert(&lease);
-        self.client_sessions.insert(id, &lease);
+        self.client_sessions.insert(&lease);
         let origin = self.origins.entry(lease.origin);
         lease.origin = Arc::clone(origin.key());
         *origin.or_default() += 1;
@@ -351,7 +351,8 @@ impl LeaseTable {
             self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) - lease.bytes());
         }
         self.client_versions.remove(&lease);
-        self.client_sessions.remove(id, &lease);
+        self.client_sessions.remove(&lease);
+        self.client_sessions.forget_keys(id);
         let count = self.origins.get_mut(&lease.origin).expect("every origin is counted");
         *count -= 1;
         if *count == 0 {
@@ -376,9 +377,9 @@ impl LeaseTable {
 
     fn set_implicit(&mut self, id: LeaseId, is_implicit: bool) {
         let listed = "the caller has found the lease";
-        self.client_sessions.remove(id, self.by_id.get(&id).expect(listed));
+        self.client_sessions.remove(self.by_id.get(&id).expect(listed));
         self.update(id, |lease| lease.is_implicit = is_implicit);
-        self.client_sessions.insert(id, self.by_id.get(&id).expect(listed));
+        self.client_sessions.insert(self.by_id.get(&id).expect(listed));
     }
 
     /// Returns the leases as they are now. This copies one reference for dozens of leases.
@@ -682,7 +683,9 @@ impl LeaseTable {
     /// Detaches the first key of a lease and returns it. The caller must delete the key from the
     /// store.
     pub(super) fn pop_key(&mut self, id: LeaseId) -> Option<Arc<[u8]>> {
-        let key = self.by_id.get_mut(&id)?.keys.pop_first()?;
+        let lease = self.by_id.get_mut(&id)?;
+        let key = lease.keys.pop_first()?;
+        self.client_sessions.on_key(id, lease, &key, false);
         self.wait_queues.remove(&key);
         Some(key)
     }
@@ -725,10 +728,11 @@ impl LeaseTable {
     /// scope.
     pub(super) fn attach(&mut self, key: &[u8], id: LeaseId) -> bool {
         self.abandoned.remove(&id);
-        match self.by_id.get_mut(&id) {
-            Some(lease) if lease.covers(key) => lease.keys.insert(key),
-            _ => false,
-        }
+        let Some(lease) = self.by_id.get_mut(&id).filter(|lease| lease.covers(key)) else {
+            return false;
+        };
+        self.client_sessions.on_key(id, lease, key, true);
+        lease.keys.insert(key)
     }
 
     /// Attaches `key` to `lease` after a put at `revision`. `before` is the key's previous version.
@@ -745,8 +749,9 @@ impl LeaseTable {
         self.detach(before);
         if lease != LeaseId::new(0) {
             self.wait_queues.add(key, lease, before.map_or(revision, KeyValue::create_revision));
-            let lease = self.by_id.get_mut(&lease).expect("the put was validated");
-            lease.keys.insert(key);
+            let attached = self.by_id.get_mut(&lease).expect("the put was validated");
+            attached.keys.insert(key);
+            self.client_sessions.on_key(lease, attached, key, true);
         }
     }
 
@@ -759,6 +764,7 @@ impl LeaseTable {
         let lease =
             self.by_id.get_mut(&before.lease_or_zero()).expect("the lease of a live key exists");
         lease.keys.remove(before.key());
+        self.client_sessions.on_key(before.lease_or_zero(), lease, before.key(), false);
         self.wait_queues.remove(before.key());
         if lease.is_implicit && lease.keys.len() == 0 {
             self.abandoned.insert(before.lease_or_zero());

@@ -108,7 +108,7 @@ pub use attributes::{
 };
 pub use backup::{BackupHead, BackupLease, BackupVersion};
 pub use client_origins::{CLIENT_WINDOW, ChosenOrigin, ClientWrite, MAX_ORIGINS};
-pub use client_sessions::{ClientIdentity, join_address};
+pub use client_sessions::{ClientIdentity, GrantingClient, join_address};
 #[cfg(test)]
 pub use clock::LeaseClock;
 pub use clock::TickDemand;

@@ -160,6 +160,18 @@ fn the_sessions_of_the_caller_do_not_count() -> Result<()> {
     Ok(())
 }
 
+/// VER-8
+#[test]
+fn a_lease_that_outlives_a_client_with_a_version_closes_no_gate() -> Result<()> {
+    let cluster = open(1, "2");
+    let batch = client(&cluster, "batch", Access::all(), "2")?;
+    let lease = batch.grant(Duration::from_secs(3600)).wait()?.id;
+    batch.put("result", "").lease(lease).wait()?;
+    batch.disconnect().wait()?;
+    assert_eq!(listed_clients(&cluster), [""; 0]);
+    cluster.store(0)?.wait_for_version("2").timeout(TIMEOUT).wait()
+}
+
 /// VER-8: A lease of several days usually holds data, and outlives the client that has granted it.
 #[test]
 fn a_long_lease_counts_only_while_it_holds_a_lock() -> Result<()> {
@@ -169,6 +181,9 @@ fn a_long_lease_counts_only_while_it_holds_a_lock() -> Result<()> {
     let session = batch.session(Duration::from_secs(3601)).wait()?;
     batch.put("data", "").lease(session.lease()).wait()?;
     store.wait_for_version("2").timeout(TIMEOUT).wait()?;
+    for number in 0..100 {
+        batch.put(format!("data/{number}"), "").lease(session.lease()).wait()?;
+    }
     for lock in [batch.lock("own"), batch.lock("etcd").etcd_layout()] {
         let guard = lock.acquire().session(&session).wait()?;
         assert_closed(&cluster, &store, "2", r#"2.0.0: client "batch" has no version"#);

@@ -103,10 +103,12 @@ impl NodeSummary {
         node.record_probe(is_confirmed);
         let data_age = if is_confirmed { None } else { Some(node.unconfirmed_for()) };
 
-        let (store, list, client_versions) = node.with_state(|core| {
-            (StateStatus::new(core.machine()), core.member_list(), list_versions(core.machine()))
-        })?;
         let readable = caller.scope().readable();
+        let (store, list, client_versions) = node.with_state(|core| {
+            let versions =
+                if readable.is_all() { list_versions(core.machine()) } else { Vec::new() };
+            (StateStatus::new(core.machine()), core.member_list(), versions)
+        })?;
         let (mut status, alarms) = node.status_and_alarms(&readable);
         // `wait_ready`, and so each readiness probe, needs the same confirmation.
         status.is_ready &= is_confirmed;
@@ -141,7 +143,7 @@ impl NodeSummary {
             quota_bytes: status.store.quota_bytes,
             target_voters: list.target_voters,
             members,
-            client_versions: if readable.is_all() { client_versions } else { Vec::new() },
+            client_versions,
             alarms,
             may_read_all: readable.is_all(),
         })

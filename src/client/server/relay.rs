@@ -22,8 +22,8 @@ use crate::mvcc::RESERVED_MARKER;
 use crate::requests::{HolderId, LocalData, Lookup, Response, read, response_lost, write};
 use crate::state_machine::txn::OpCommand;
 use crate::state_machine::{
-    ChosenOrigin, ClientStamp, Command, CommandResponse, EncodedCommand, EntryRole, KeyIdentity,
-    Rejection, Turn, TurnQuery, decode_request, join_address,
+    ChosenOrigin, ClientStamp, Command, CommandResponse, EncodedCommand, EntryRole, GrantingClient,
+    KeyIdentity, Rejection, Turn, TurnQuery, decode_request, join_address,
 };
 
 /// A checked write, and what the member needs to complete its response.
@@ -91,7 +91,12 @@ impl ServedClient {
             log_administration(&self.store, &name, format!("revoke the lease {lease}"));
         }
         let is_grant = matches!(command, Command::Grant { .. });
-        let address = if is_grant { join_address(&self.address, origin) } else { Bytes::new() };
+        let address = if is_grant {
+            let has_version = self.version.lock().is_some();
+            join_address(&self.address, GrantingClient { origin, has_version })
+        } else {
+            Bytes::new()
+        };
         self.origin.store(origin.get(), Ordering::Relaxed);
         restriction.client =
             Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark, address });

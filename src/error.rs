@@ -187,6 +187,11 @@ impl Error {
         Self::new(ErrorKind::Unavailable, text)
     }
 
+    /// Returns the response to a discarded write, which no caller receives.
+    pub(crate) fn dropped_write() -> Self {
+        Self::new(ErrorKind::Closed, "the caller has dropped the write")
+    }
+
     pub(crate) fn closed() -> Self {
         Self::new(ErrorKind::Closed, "the node is closed")
     }

@@ -18,6 +18,7 @@
 //! | `leaderships.rs` | the elections that a backend leads |
 //! | `holder_reserve.rs` | the room for the requests of guards while a backend is overloaded |
 //! | `quota.rs` | the check that rejects a write if the store is full |
+//! | `fair_queue.rs` | the order of the writes that wait, on a member and on a client |
 //! | `writes.rs` | the writes whose outcome is not known yet |
 //! | `timers.rs` | the timers of callers, and the deadlines of requests |
 //! | `lag.rs` | how late the responses arrive, which limits the entries into wait queues |
@@ -35,6 +36,7 @@
 
 mod backend;
 mod caller_state;
+mod fair_queue;
 mod holder_reserve;
 mod key_queues;
 mod lag;
@@ -58,10 +60,11 @@ pub use self::backend::{
     shutdown_error, stopping_error,
 };
 pub use self::caller_state::CallerState;
+pub use self::fair_queue::{FairQueue, FlowId, FlowKind, QueuedWrite, WriteBacklog};
 pub use self::holder_reserve::{
     HolderId, HolderReserve, RESERVE_DIVISOR, RequestLoad, ReserveSlot,
 };
-pub use self::key_queues::{KeyQueues, NEWEST_TURNS};
+pub use self::key_queues::KeyQueues;
 pub use self::leaderships::RegisteredLeadership;
 #[cfg(any(test, feature = "internals"))]
 pub use self::leases::holders::MAX_PENDING_DELETIONS;

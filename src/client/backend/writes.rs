@@ -4,15 +4,15 @@
 //! Each write names the client's origin (`origin.rs`), under which every member records the
 //! responses to the client's last [`CLIENT_WINDOW`] writes. So a write is applied only once,
 //! even if the client sends it through several members. Writes beyond that window wait in the
-//! client. Lease renewals are harmless to repeat, so they need no origin and overtake all other
-//! writes.
+//! client, in a [`FairQueue`] as on a member. Lease renewals are harmless to repeat, so they need
+//! no origin and overtake all other writes.
 //!
 //! The cluster evicts unused origins. The client requests a new origin only after a member has
 //! reported the eviction and all writes in flight have been answered. A write that only the
 //! current member has seen is then resent with the new origin. A write that was also sent on an
 //! earlier link fails with an unknown outcome.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::origin::OriginKeeper;
@@ -25,11 +25,13 @@ use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
 use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
 use crate::error::{Error, ErrorKind, WriteOutcome};
 use crate::requests::{
-    AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, RequestId, Response,
-    ResponseSender, ResponseValue, WriteOwner, WriteRequest, must_repeat_cleanup, write,
+    AgentContext, FairQueue, FlowId, FlowKind, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites,
+    QueuedWrite, RequestId, Response, ResponseSender, ResponseValue, WriteOwner, WriteRequest,
+    must_repeat_cleanup, write,
 };
 use crate::state_machine::{
-    CLIENT_WINDOW, CommandResponse, QueueBusy, Rejection, Turn, header_origin, without_header,
+    CLIENT_WINDOW, CommandResponse, EncodedCommand, QueueBusy, Rejection, Turn, header_origin,
+    without_header,
 };
 use crate::transport::Lane;
 
@@ -42,11 +44,9 @@ pub(super) struct ClientWrites {
     pub(super) origin: OriginKeeper,
     callers: BTreeMap<RequestId, WriteCaller>,
     /// The callers' writes that wait because `pending` is full.
-    backlog: VecDeque<BacklogWrite>,
-    /// The size of the writes of all callers, including the backlog.
+    backlog: FairQueue<BacklogWrite>,
+    /// The size of the writes of `callers`.
     bytes: usize,
-    /// The size of the writes in the backlog.
-    backlog_bytes: usize,
     /// Whether the last `send` has skipped a write, because the client had no origin, or because
     /// the link or the window was full.
     has_skipped: bool,
@@ -55,15 +55,41 @@ pub(super) struct ClientWrites {
 
 /// A caller's write that has not been moved to `ClientWrites::pending` yet.
 struct BacklogWrite {
-    id: RequestId,
     request: WriteRequest,
     deadline: Instant,
+    response: ResponseSender,
+    was_oldest: bool,
+}
+
+impl QueuedWrite for BacklogWrite {
+    fn command(&self) -> Option<&EncodedCommand> {
+        if let WriteRequest::Command(command) = &self.request { Some(command) } else { None }
+    }
+
+    fn response(&self) -> &ResponseSender {
+        &self.response
+    }
+
+    fn bytes(&self) -> usize {
+        self.request.payload_bytes()
+    }
+
+    /// A write takes its size, and one of the few places in the window.
+    fn cost(&self) -> usize {
+        self.bytes().max(MAX_FLIGHT_BYTES / CLIENT_WINDOW)
+    }
+
+    fn set_was_oldest(&mut self, was_oldest: bool) {
+        self.was_oldest = was_oldest;
+    }
 }
 
 struct WriteCaller {
     response: ResponseSender,
     bytes: usize,
     kind: WriteKind,
+    /// Whether the write has left the backlog as its oldest one.
+    was_oldest: bool,
 }
 
 /// What the member does besides proposing a write.
@@ -83,9 +109,8 @@ impl ClientWrites {
             leases: LeaseAgent::new(heartbeat),
             origin: OriginKeeper::new(),
             callers: BTreeMap::new(),
-            backlog: VecDeque::new(),
+            backlog: FairQueue::default(),
             bytes: 0,
-            backlog_bytes: 0,
             has_skipped: false,
             have_sessions_ended: false,
         }
@@ -98,6 +123,27 @@ impl ClientWrites {
         deadline: Instant,
         response: ResponseSender,
     ) {
+        cx.has_tied_leases |=
+            matches!(&request, WriteRequest::OpenLease(open) if open.opening.is_tied);
+        cx.has_output = true;
+        let is_renewal = matches!(request, WriteRequest::KeepAlive(_));
+        let write = BacklogWrite { request, deadline, response, was_oldest: false };
+        if is_renewal || (self.backlog.len() == 0 && self.has_room()) {
+            self.start(cx, write);
+        } else {
+            cx.add_deadline(deadline);
+            let flow = FlowId { share: None, kind: FlowKind::of(&write) };
+            self.backlog.push(write, flow);
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.pending.len() < CLIENT_WINDOW && self.bytes < MAX_FLIGHT_BYTES
+    }
+
+    /// Passes a caller's write to the agent.
+    fn start(&mut self, cx: &mut ClientContext, write: BacklogWrite) {
+        let BacklogWrite { request, deadline, response, was_oldest } = write;
         let id = RequestId(cx.next_id());
         let bytes = request.payload_bytes();
         let kind = match &request {
@@ -105,18 +151,21 @@ impl ClientWrites {
             WriteRequest::Command(command) if command.is_try => WriteKind::Try,
             _ => WriteKind::Plain,
         };
-        self.callers.insert(id, WriteCaller { response, bytes, kind });
+        self.callers.insert(id, WriteCaller { response, bytes, kind, was_oldest });
         self.bytes += bytes;
-        cx.has_tied_leases |=
-            matches!(&request, WriteRequest::OpenLease(open) if open.opening.is_tied);
-        if let WriteRequest::KeepAlive(write::KeepAlive { lease }) = request {
-            self.leases.keep_alive(cx, id, lease, deadline);
-        } else {
-            cx.add_deadline(deadline);
-            self.backlog_bytes += bytes;
-            self.backlog.push_back(BacklogWrite { id, request, deadline });
+        match request {
+            WriteRequest::KeepAlive(write::KeepAlive { lease }) => {
+                self.leases.keep_alive(cx, id, lease, deadline);
+            }
+            WriteRequest::OpenLease(write::OpenLease { opening }) => {
+                self.leases.open(cx, &mut self.pending, id, *opening, deadline);
+            }
+            WriteRequest::Command(command) | WriteRequest::Compact(write::Compact { command }) => {
+                let pushed = self.pending.push(cx, WriteOwner::Caller(id), command, deadline);
+                pushed.expect("the window has room");
+            }
+            WriteRequest::Leave(_) => unreachable!("a client admits no {request:?}"),
         }
-        cx.has_output = true;
     }
 
     /// Moves writes from `backlog` to `pending`, until the writes in flight reach their maximum
@@ -125,23 +174,15 @@ impl ClientWrites {
     /// Then `leases` adds its own writes, such as renewals and cleanup.
     pub(super) fn maintain(&mut self, cx: &mut ClientContext) {
         self.take_responses(cx);
-        while self.pending.len() < CLIENT_WINDOW
-            && self.bytes - self.backlog_bytes < MAX_FLIGHT_BYTES
-            && let Some(BacklogWrite { id, request, deadline }) = self.backlog.pop_front()
-        {
-            self.backlog_bytes -= request.payload_bytes();
-            match request {
-                WriteRequest::OpenLease(write::OpenLease { opening }) => {
-                    self.leases.open(cx, &mut self.pending, id, *opening, deadline);
-                }
-                WriteRequest::Command(command)
-                | WriteRequest::Compact(write::Compact { command }) => {
-                    let pushed = self.pending.push(cx, WriteOwner::Caller(id), command, deadline);
-                    pushed.expect("the window has room");
-                }
-                WriteRequest::KeepAlive(_) | WriteRequest::Leave(_) => {
-                    unreachable!("`add` queues no {request:?}")
-                }
+        while self.backlog.len() > 0 && self.has_room() {
+            let abandoned = self.backlog.discard_abandoned();
+            if abandoned.is_empty()
+                && let Some((write, _)) = self.backlog.pop()
+            {
+                self.start(cx, write);
+            }
+            for write in abandoned {
+                cx.fail(write.response, Error::dropped_write());
             }
         }
         self.leases.maintain(cx, &mut self.pending);
@@ -317,23 +358,24 @@ impl ClientWrites {
 
         let reason =
             cx.unavailability().unwrap_or_else(|| "while earlier writes were pending".to_owned());
-        self.backlog.retain(|BacklogWrite { id, request, deadline }| {
-            let has_passed = cx.has_passed(*deadline);
-            if has_passed {
-                self.backlog_bytes -= request.payload_bytes();
-                let text = format!("the write was not applied: its deadline passed {reason}");
-                cx.respond(*id, Response::Failed(Error::new(ErrorKind::Timeout, text)));
-            }
-            !has_passed
-        });
+        for write in self.backlog.remove_where(|write| write.deadline <= cx.now) {
+            let text = format!("the write was not applied: its deadline passed {reason}");
+            cx.fail(write.response, Error::new(ErrorKind::Timeout, text));
+        }
+        if let Some(deadline) = self.backlog.iter().map(|write| write.deadline).min() {
+            cx.add_deadline(deadline);
+        }
     }
 
     /// Fails all callers' writes. Internal writes, such as cleanup, stay pending for the next link.
     pub(super) fn fail_callers(&mut self, cx: &mut ClientContext, error: &Error) {
         self.fail_where(cx, |write| write.owner.is_caller().then(|| error.clone()));
-        self.backlog_bytes = 0;
-        for BacklogWrite { id, .. } in self.backlog.drain(..) {
-            cx.respond(id, Response::Failed(error.clone()));
+        self.fail_backlog(cx, error);
+    }
+
+    fn fail_backlog(&mut self, cx: &mut ClientContext, error: &Error) {
+        for write in self.backlog.remove_where(|_| true) {
+            cx.fail(write.response, error.clone());
         }
     }
 
@@ -361,6 +403,9 @@ impl ClientWrites {
             self.have_sessions_ended |= id == END_SESSIONS;
             if let Some(caller) = self.callers.remove(&id) {
                 self.bytes -= caller.bytes;
+                if caller.was_oldest {
+                    self.backlog.on_oldest_ended(None, &caller.response);
+                }
                 cx.wakeups.responses.push((caller.response, response));
             }
         }
@@ -375,7 +420,7 @@ impl ClientWrites {
         self.leases.respond_if_sessions_ended(cx, false);
         self.take_responses(cx);
         self.have_sessions_ended
-            && self.callers.is_empty()
+            && self.len() == 0
             && self.pending.iter().all(PendingWrite::is_renewal)
     }
 
@@ -383,11 +428,7 @@ impl ClientWrites {
         self.take_responses(cx);
         self.leases.holders.close();
         self.leases.end_where(cx, |_| true);
-        for BacklogWrite { id, .. } in self.backlog.drain(..) {
-            if let Some(caller) = self.callers.remove(&id) {
-                cx.fail(caller.response, end.clone());
-            }
-        }
+        self.fail_backlog(cx, end);
         for caller in std::mem::take(&mut self.callers).into_values() {
             cx.fail(caller.response, end.clone().with_unknown_outcome());
         }
@@ -395,11 +436,11 @@ impl ClientWrites {
 
     /// Returns the number of callers that wait.
     pub(super) fn len(&self) -> usize {
-        self.callers.len()
+        self.callers.len() + self.backlog.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.backlog.bytes()
     }
 }
 

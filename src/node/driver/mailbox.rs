@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::write_queue::{WriteCost, is_release};
+use super::write_queue::WriteCost;
 use crate::base::entry::EntryPages;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
@@ -234,7 +234,7 @@ impl Mailbox {
     fn check_room(&self, request: &Request, pending: usize) -> Result<()> {
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
         let has_reserve = || match request.command() {
-            Some(command) => command.properties.keeps_leases() || is_release(command),
+            Some(command) => command.properties.keeps_leases() || command.is_small_release(),
             None => matches!(request, Request::Write(WriteRequest::KeepAlive(_))),
         };
         if pending >= max_requests && (!has_reserve() || pending >= self.max_requests()) {

@@ -26,7 +26,6 @@ mod claim_waiters;
 mod directory;
 mod disk_io;
 mod event_loop;
-mod fair_queue;
 mod flood_pause;
 mod hand_overs;
 mod holder_reports;

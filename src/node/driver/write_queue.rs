@@ -2,10 +2,9 @@
 //!
 //! All members share one log, and a lease renewal waits for every entry before it. To keep that
 //! wait short, a member has only a [`SendWindow`] of writes in flight. Further writes wait in a
-//! [`FairQueue`], which divides the [cost](estimate_cost) equally among the shares. A share is a
-//! named group of callers, such as the clients with one name. Renewals never wait in this queue.
-//!
-//! A write that its caller drops while it waits is discarded, and newer writes then go first.
+//! [`FairQueue`](crate::requests::FairQueue), which divides the [cost](estimate_cost) equally among
+//! the shares. A share is a named group of callers, such as the clients with one name. Renewals
+//! never wait in this queue.
 //!
 //! Small writes have a window of their own, so a slow or lost larger write does not stop them. A
 //! flood of larger ones also pauses for them (`flood_pause.rs`).
@@ -30,7 +29,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::fair_queue::{FairQueue, FlowId, FlowKind, WriteBacklog};
 use super::flood_pause::{FloodPause, FloodState};
 use super::mailbox::{Mailbox, PendingRequest};
 use crate::base::entry::EntryPages;
@@ -40,11 +38,12 @@ use crate::base::vec_map::VecMap;
 use crate::cluster::lifecycle::Core;
 use crate::cluster::replication::LaggingSnapshot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Deadlines, Limits, Response, WaitStage, quota};
-use crate::state_machine::queue::SMALL_CLAIM_BYTES;
-use crate::state_machine::{
-    CommandPurpose, EncodedCommand, SMALL_WRITE_BYTES, STEP_COST, StateMachine,
+use crate::requests::{
+    Deadlines, FlowId, FlowKind, Limits, QueuedWrite, Response, ResponseSender, WaitStage,
+    WriteBacklog, quota,
 };
+use crate::state_machine::queue::SMALL_CLAIM_BYTES;
+use crate::state_machine::{EncodedCommand, SMALL_WRITE_BYTES, STEP_COST, StateMachine};
 
 /// Renewals up to this size skip the queue. This size is enough to renew the maximum number of
 /// leases.
@@ -62,6 +61,8 @@ const QUOTA_DIVISOR: u64 = 64;
 /// The longest pause after a large command. The pause is as long as the command took, and that time
 /// can include a long wait for a leader.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
+
+type FairQueue = crate::requests::FairQueue<PendingRequest>;
 
 /// The writes that wait, and the cost of those in flight. See the module documentation.
 pub(super) struct WriteQueue {
@@ -193,13 +194,6 @@ impl WriteQueue {
         else {
             return Some(request);
         };
-        let kind = if is_release(command) {
-            FlowKind::Release
-        } else if request.response.holder.is_some() {
-            FlowKind::Holder
-        } else {
-            FlowKind::Plain
-        };
         request.cost = estimate_cost(command, machine);
         if self.lagging.is_none()
             && let Some(queue) = self.windowed(request.cost)
@@ -210,7 +204,7 @@ impl WriteQueue {
             return Some(request);
         }
 
-        let flow = FlowId { share: request.share.clone(), kind };
+        let flow = FlowId { share: request.share.clone(), kind: FlowKind::of(&request) };
         let mut own = self.waiting(request.cost).backlog_of(&flow);
         if matches!(self.snapshot_wait(&request, machine), SnapshotWait::Held) {
             let held = self.held.backlog_of(&flow);
@@ -330,8 +324,8 @@ impl WriteQueue {
             };
             let discarded = queue.discard_abandoned();
             if !discarded.is_empty() {
-                let error = || Error::new(ErrorKind::Closed, "the caller has dropped the write");
-                self.failed.extend(discarded.into_iter().map(|request| (request, error())));
+                let failed = discarded.into_iter().map(|request| (request, Error::dropped_write()));
+                self.failed.extend(failed);
                 continue;
             }
             let (mut request, flow) = queue.pop()?;
@@ -382,7 +376,9 @@ impl WriteQueue {
 
     /// Records that the core has responded to a request.
     pub(super) fn on_response(&mut self, request: &PendingRequest, response: &Response) {
-        self.waiting(request.cost).on_response(request);
+        if request.was_oldest {
+            self.waiting(request.cost).on_oldest_ended(request.share.clone(), &request.response);
+        }
         let Some(queue) = self.windowed(request.cost) else {
             self.has_sent_large = false;
             return;
@@ -483,6 +479,28 @@ impl WriteQueue {
     }
 }
 
+impl QueuedWrite for PendingRequest {
+    fn command(&self) -> Option<&EncodedCommand> {
+        self.request.command()
+    }
+
+    fn response(&self) -> &ResponseSender {
+        &self.response
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn cost(&self) -> usize {
+        self.cost.bytes
+    }
+
+    fn set_was_oldest(&mut self, was_oldest: bool) {
+        self.was_oldest = was_oldest;
+    }
+}
+
 fn skips_queue(command: &EncodedCommand) -> bool {
     command.properties.keeps_leases() && command.payload.len() <= MAX_RENEWAL_BYTES
 }
@@ -499,10 +517,4 @@ fn estimate_cost(command: &EncodedCommand, machine: &StateMachine) -> WriteCost 
         _ => WriteClass::Medium,
     };
     WriteCost { bytes, class }
-}
-
-/// Returns whether a command is small, and only gives up a lease, a lock or a claim.
-pub(super) fn is_release(command: &EncodedCommand) -> bool {
-    command.properties.purpose == CommandPurpose::Release
-        && command.payload.len() <= SMALL_WRITE_BYTES
 }

@@ -3,9 +3,9 @@
 use bytes::BytesMut;
 
 use super::codec::decode_unstamped;
-use super::{Command, CommandProperties};
+use super::{Command, CommandProperties, CommandPurpose};
 use crate::base::codec::Malformed;
-use crate::state_machine::cost::Workload;
+use crate::state_machine::cost::{SMALL_WRITE_BYTES, Workload};
 use crate::state_machine::restriction::Restriction;
 
 /// The bytes of a command, and all that a backend needs to know to queue and send them.
@@ -49,6 +49,12 @@ impl EncodedCommand {
         let payload = BytesMut::from(payload);
         let workload = Workload::default();
         Self { payload, properties, workload, is_relayed: false, is_attempt: false, is_try: false }
+    }
+
+    /// Returns whether the command is small, and only gives up a lease, a lock or a claim.
+    pub fn is_small_release(&self) -> bool {
+        self.properties.purpose == CommandPurpose::Release
+            && self.payload.len() <= SMALL_WRITE_BYTES
     }
 
     /// Moves the command out, and leaves its properties with an empty payload.

@@ -11,6 +11,8 @@ pub struct CommandProperties {
     pub format: Format,
     pub sender: AllowedSender,
     pub purpose: CommandPurpose,
+    /// Whether the command can enqueue a job, and so must not pass an earlier such command.
+    pub may_enqueue: bool,
     pub(in crate::state_machine) clock: ClockUse,
     /// Whether the command can change the keys or the history, and so must wait for an unfinished
     /// command. Attributes count too, because an unfinished transaction may have compared them.
@@ -35,7 +37,7 @@ pub enum AllowedSender {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandPurpose {
     /// A put, or a transaction that writes. The library never sends one without a wait for its
-    /// response, so a member may discard it if its caller has gone.
+    /// response, so a backend may discard it if its caller has gone.
     Update,
     /// Only gives up a lease, a lock or a claim.
     Release,
@@ -65,6 +67,7 @@ impl Command {
             format: Format::FIRST,
             sender,
             purpose: CommandPurpose::Other,
+            may_enqueue: false,
             clock: ClockUse::None,
             changes_store: false,
             returns_data: false,
@@ -88,16 +91,19 @@ impl Command {
                     None if txn.is_read_only() => CommandPurpose::Other,
                     None => CommandPurpose::Update,
                 };
+                let changes_jobs = txn.changes_jobs();
                 CommandProperties {
                     format: txn.format(),
                     purpose,
-                    clock: if txn.changes_jobs() { ClockUse::SetsDeadline } else { ClockUse::None },
+                    may_enqueue: changes_jobs,
+                    clock: if changes_jobs { ClockUse::SetsDeadline } else { ClockUse::None },
                     returns_data: !txn.success.iter().chain(&txn.failure).all(OpCommand::is_plain),
                     ..change
                 }
             }
             Self::Job(job) => CommandProperties {
                 format: job.format(),
+                may_enqueue: job.new_job().is_some(),
                 purpose: job
                     .released_lease()
                     .map_or(CommandPurpose::Other, |_| CommandPurpose::Release),

@@ -6,12 +6,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::{Either, abortable, select};
 use parking_lot::Mutex;
 
 use super::{COUNTING, Counting, MS, SECOND, clients, in_zones, members, set_delay};
 use crate::scenarios::Scenario;
-use crate::scenarios::roles::{builder, with_defaults};
+use crate::scenarios::dropped_calls::poll_once;
+use crate::scenarios::roles::{HOSTS, Host, builder, with_defaults};
 use quorate::internals::sample;
 use quorate::{Result, Store};
 use quorate_sim::{Builder, Clock};
@@ -481,6 +483,111 @@ fn patient_writes_get_the_capacity_that_they_need() {
     });
     scenario.run(SECOND * 2);
     assert_eq!(*patient.lock(), [true; 100]);
+}
+
+/// Pipelines writes, and returns whether they have committed in the order of the calls.
+fn commits_in_order<F>(
+    scenario: &Scenario,
+    write: impl FnMut(u32) -> F + Send + 'static,
+    disturb: impl FnOnce(),
+) -> bool
+where
+    F: Future<Output = u64> + Send + 'static,
+{
+    let revisions = Arc::new(Mutex::new(None));
+    let result = Arc::clone(&revisions);
+    let writes = futures_util::stream::iter(0..1_500).map(write).buffered(1_000);
+    scenario.cluster.spawn(async move {
+        let revisions: Vec<_> = writes.collect().await;
+        *result.lock() = Some(revisions);
+    });
+    scenario.run(MS);
+    disturb();
+    scenario.run(SECOND * 20);
+    revisions.lock().take().expect("the writes have ended").is_sorted()
+}
+
+/// SEL-28
+#[test]
+fn one_dropped_put_keeps_the_order_of_other_writes() {
+    for host in HOSTS {
+        let scenario = in_regions(builder(7));
+        let store = host.store(&scenario);
+        let writer = store.clone();
+        let put = move |number: u32| {
+            let put = writer.put(number.to_string(), vec![0; 500]);
+            async move { put.await.unwrap().header.revision.get() }
+        };
+        let drop_put = || assert!(poll_once(&mut store.put("other", "")).is_pending());
+        assert!(commits_in_order(&scenario, put, drop_put), "{host:?}");
+    }
+}
+
+/// SEL-28
+#[test]
+fn enqueues_keep_their_order_while_most_writes_are_dropped() {
+    for host in [Host::Follower, Host::Client] {
+        let scenario = in_regions(builder(7));
+        narrow_links(&scenario);
+        let store = host.store(&scenario);
+        let writer = store.clone();
+        let enqueue = move |number: u32| {
+            let job = writer.queue("q").enqueue("").ordering_key("k").timeout(SECOND * 20);
+            let txn = writer.txn().timeout(SECOND * 20);
+            async move {
+                let header = match number % 2 {
+                    0 => job.await.unwrap().header,
+                    _ => txn.then(job).await.unwrap().header,
+                };
+                header.revision.get()
+            }
+        };
+        let flood = || {
+            let arrivals = Arrivals {
+                duration: SECOND * 2,
+                deadlines: [MS * 100; 2],
+                ..Arrivals::at(100, MS)
+            };
+            arrivals.run(&scenario, |_| {
+                let put = store.put("k", vec![0; 3_000]);
+                async move { put.await.is_ok() }
+            });
+        };
+        assert!(commits_in_order(&scenario, enqueue, flood), "{host:?}");
+    }
+}
+
+/// SEL-28: A client has at most 256 writes in flight, and each of them takes about 230 ms here.
+#[test]
+fn an_overloaded_client_serves_its_holders_and_the_callers_that_still_wait() {
+    let scenario = in_regions(builder(7));
+    for name in scenario.cluster.names() {
+        scenario.cluster.with_machine(&name, |node| node.disk_delay = MS * 100).unwrap();
+    }
+    let store = Host::Client.store(&scenario);
+    scenario.wait(store.queue("q").enqueue("")).unwrap();
+    let job = scenario.wait(store.queue("q").claim()).unwrap();
+    let mut holders = Some((job, scenario.wait(store.lock("l").acquire()).unwrap()));
+
+    let took = Arc::new(Mutex::new(None));
+    let arrivals = Arrivals { duration: SECOND * 3, ..Arrivals::at(300, MS) };
+    let successes = arrivals.run(&scenario, |number| {
+        if let Some((job, guard)) = holders.take_if(|_| number == 6_000) {
+            let clock = scenario.cluster.clock();
+            let took = Arc::clone(&took);
+            scenario.cluster.spawn(async move {
+                let began = clock.now();
+                let (acked, released) =
+                    futures_util::future::join(job.ack(), guard.release()).await;
+                *took.lock() = Some((acked.is_ok() && released.is_ok(), clock.now() - began));
+            });
+        }
+        let put = store.put("k", "");
+        async move { put.await.is_ok() }
+    });
+    let took = *took.lock();
+    assert!(took.is_some_and(|(is_ok, took)| is_ok && took < MS * 500), "{took:?}, {successes:?}");
+    arrivals.assert_goodput(MS * 230 / 256, successes, "a client");
 }
 
 /// A member does not learn that the caller of a client has gone, so the client limits its writes.

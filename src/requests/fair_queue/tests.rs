@@ -13,10 +13,35 @@ use crate::state_machine::txn::{
 };
 use crate::state_machine::{ClientStamp, Command, EncodedCommand, Restriction};
 
+struct NumberedWrite {
+    number: usize,
+    submission: Submission,
+}
+
+impl QueuedWrite for NumberedWrite {
+    fn command(&self) -> Option<&EncodedCommand> {
+        self.submission.request.command()
+    }
+
+    fn response(&self) -> &ResponseSender {
+        &self.submission.response
+    }
+
+    fn bytes(&self) -> usize {
+        self.number
+    }
+
+    fn cost(&self) -> usize {
+        0
+    }
+
+    fn set_was_oldest(&mut self, _: bool) {}
+}
+
 /// A queue, and the callers that still wait. The size of a write serves as its number.
 #[derive(Default)]
 struct Writes {
-    queue: FairQueue,
+    queue: FairQueue<NumberedWrite>,
     callers: Vec<(usize, Receiver<Result<Response>>)>,
 }
 
@@ -34,11 +59,19 @@ impl Writes {
     }
 
     fn push(&mut self, number: usize, command: EncodedCommand, kind: FlowKind) {
-        let (Submission { request, response, .. }, receiver) =
-            Submission::new(command, Duration::MAX);
-        let pending = PendingRequest { request, bytes: number, ..PendingRequest::timer(response) };
-        self.queue.push(pending, FlowId { share: None, kind });
+        let (submission, receiver) = Submission::new(command, Duration::MAX);
+        self.queue.push(NumberedWrite { number, submission }, FlowId { share: None, kind });
         self.callers.push((number, receiver));
+    }
+
+    /// Reports oldest writes whose callers have dropped them in flight.
+    fn drop_in_flight(&mut self, count: usize) {
+        let (submission, receiver) =
+            Submission::new(EncodedCommand::new(&Command::Put(put())), Duration::MAX);
+        drop(receiver);
+        for _ in 0..count {
+            self.queue.on_oldest_ended(None, &submission.response);
+        }
     }
 
     fn abandon(&mut self, numbers: &[usize]) {
@@ -49,7 +82,7 @@ impl Writes {
     fn propose(&mut self, limit: usize) -> Vec<usize> {
         let next = || {
             while !self.queue.discard_abandoned().is_empty() {}
-            self.queue.pop().map(|(request, _)| request.bytes)
+            self.queue.pop().map(|(write, _)| write.number)
         };
         std::iter::from_fn(next).take(limit).collect()
     }
@@ -57,13 +90,23 @@ impl Writes {
 
 /// SEL-28
 #[test]
-fn after_the_drop_of_the_oldest_write_the_newest_ones_go_first() {
+fn the_drop_of_a_batch_or_of_a_few_writes_keeps_the_order() {
+    let mut writes = Writes::of_puts(60);
+    writes.drop_in_flight(3);
+    writes.abandon(&Vec::from_iter(2..=40));
+    assert_eq!(writes.propose(99), Vec::from_iter([1].into_iter().chain(41..=60)));
+}
+
+/// SEL-28
+#[test]
+fn after_the_drop_of_most_oldest_writes_the_newest_ones_go_first() {
     let mut writes = Writes::of_puts(30);
+    writes.drop_in_flight(4);
     writes.abandon(&[2, 4, 6]);
     assert_eq!(writes.propose(4), [1, 30, 29, 28]);
     writes.abandon(&[27]);
     assert_eq!(writes.propose(13), Vec::from_iter((14..=26).rev()));
-    assert_eq!(writes.propose(99), [3, 5, 7, 8, 9, 10, 11, 12, 13]);
+    assert_eq!(writes.propose(99), [3, 13, 12, 11, 10, 9, 8, 7, 5]);
     assert_eq!((writes.queue.len(), writes.queue.bytes()), (0, 0));
 }
 
@@ -71,13 +114,14 @@ fn after_the_drop_of_the_oldest_write_the_newest_ones_go_first() {
 #[test]
 fn the_expiry_of_a_write_keeps_the_order_of_the_others() {
     let mut writes = Writes::of_puts(22);
+    writes.drop_in_flight(4);
     writes.abandon(&[1]);
     assert_eq!(writes.propose(1), [22]);
     writes.push(99, EncodedCommand::new(&Command::Put(put())), FlowKind::Holder);
-    let expired = writes.queue.remove_where(|request| [3, 99].contains(&request.bytes));
-    assert_eq!(Vec::from_iter(expired.iter().map(|request| request.bytes)), [3, 99]);
+    let expired = writes.queue.remove_where(|write| [3, 99].contains(&write.number));
+    assert_eq!(Vec::from_iter(expired.iter().map(|write| write.number)), [3, 99]);
     assert_eq!(writes.propose(15), Vec::from_iter((7..=21).rev()));
-    assert_eq!(writes.propose(99), [2, 4, 5, 6]);
+    assert_eq!(writes.propose(99), [2, 6, 5, 4]);
 }
 
 /// SEL-28: The writes that wait for a snapshot return to their queues in this way.
@@ -85,7 +129,7 @@ fn the_expiry_of_a_write_keeps_the_order_of_the_others() {
 fn pop_alone_keeps_the_order() {
     let mut writes = Writes::of_puts(5);
     writes.abandon(&[1, 3]);
-    let popped = std::iter::from_fn(|| writes.queue.pop()).map(|(request, _)| request.bytes);
+    let popped = std::iter::from_fn(|| writes.queue.pop()).map(|(write, _)| write.number);
     assert_eq!(Vec::from_iter(popped), [1, 2, 3, 4, 5]);
 }
 

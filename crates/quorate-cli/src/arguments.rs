@@ -488,10 +488,6 @@ pub(crate) struct StateSource {
 #[derive(Args)]
 #[group(skip)]
 pub(crate) struct StateOptions {
-    /// Has no effect
-    // Scripts for an emergency pass this flag, and must not fail because of it.
-    #[arg(long, hide = true)]
-    uncommitted: bool,
     /// Uses what is readable of a corrupt directory
     #[arg(long, requires = "path")]
     pub(crate) salvage: bool,

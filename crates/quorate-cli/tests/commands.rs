@@ -160,8 +160,6 @@ fn a_directory_is_read_up_to_its_last_entry() {
     check(root, "get a late", 0, "UUUU");
     check(root, "backup a c --json", 0, r#""ends_early":false"#);
     check(root, "get c late", 0, "UUUU");
-    check(root, "backup a d --json --uncommitted", 0, r#""ends_early":false"#);
-    check(root, "get d late", 0, "UUUU");
 }
 
 /// Returns a folder in which the member `a` has written and closed.

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use std::cmp::Reverse;
 
-
 use super::Monitor;
 use super::overview::text;
 use super::unusual::sort_rarest_first;

@@ -165,21 +165,18 @@ fn a_run_is_the_same_each_time() {
 /// A run must not depend on the memory addresses, hash keys or environment of its process.
 #[test]
 fn a_run_is_the_same_in_another_process() {
+    // The other process runs this test too.
+    if std::env::var_os("QUORATE_SIM_PRINT_TRACES").is_some() {
+        print!("\n{}", describe_runs());
+        return;
+    }
     let tests = std::env::current_exe().unwrap();
     let mut other = Command::new(tests);
     other
-        .args(["--exact", "runs::print_traces", "--nocapture"])
+        .args(["--exact", "runs::a_run_is_the_same_in_another_process", "--nocapture"])
         .env("QUORATE_SIM_PRINT_TRACES", "1");
     let output = other.output().unwrap();
     let output = String::from_utf8(output.stdout).unwrap();
     let seen = output.lines().filter_map(|line| line.find("trace ").and_then(|at| line.get(at..)));
     assert_eq!(seen.collect::<Vec<_>>(), describe_runs().lines().collect::<Vec<_>>());
-}
-
-/// Prints the traces if `a_run_is_the_same_in_another_process` has started this process.
-#[test]
-fn print_traces() {
-    if std::env::var_os("QUORATE_SIM_PRINT_TRACES").is_some() {
-        print!("\n{}", describe_runs());
-    }
 }

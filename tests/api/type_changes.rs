@@ -34,6 +34,7 @@ struct Shard<Extra, State> {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::empty_structs_with_brackets, reason = "a unit struct would be `null`")]
 struct OldExtra {}
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -119,7 +120,7 @@ where
         2 => _ = records.write_back(&record).await?,
         3 => _ = store.txn().then(records.write_back(&record)).await?,
         4 => {
-            _ = store.lock("l").acquire().await?.release().then(records.write_back(&record)).await?
+            store.lock("l").acquire().await?.release().then(records.write_back(&record)).await?;
         }
         _ => {
             store.queue("jobs").enqueue("job").await?;

@@ -354,6 +354,7 @@ fn an_unknown_part_that_prevents_the_new_value_goes_alone_and_unquoted() {
 
     #[derive(Serialize, Deserialize)]
     #[serde(deny_unknown_fields)]
+    #[expect(clippy::empty_structs_with_brackets, reason = "a unit struct has no fields to deny")]
     struct Lock {}
 
     log_events::record();

@@ -407,7 +407,8 @@ impl NodeShared {
             };
             let wake_at = driver.wake_at().nanos();
             self.wake_at.store(wake_at, Ordering::SeqCst);
-            drop(driver);
+            // After a plain unlock, the next iteration would win against a waiting `with_core`.
+            MutexGuard::unlock_fair(driver);
 
             if writer == LogWriter::LogThread {
                 self.log.wake_log_thread();

@@ -21,6 +21,13 @@ pub(crate) struct MutexGuard<'a, T> {
     held: Option<shuttle_sync::MutexGuard<'a, T>>,
 }
 
+impl<T> MutexGuard<'_, T> {
+    /// Unlocks the mutex. The schedule decides which thread locks it next.
+    pub(crate) fn unlock_fair(guard: Self) {
+        drop(guard);
+    }
+}
+
 impl<T> Mutex<T> {
     pub(crate) fn new(value: T) -> Self {
         Self(shuttle_sync::Mutex::new(value))

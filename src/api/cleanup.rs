@@ -111,7 +111,8 @@ impl ReleaseTxn {
                 deletion.run_in_background();
             }
         });
-        let applied = tracked?.deleting(key).run(context).await?;
+        let applied = tracked?.deleting(key).run(context).await;
+        let applied = applied.map_err(|error| converter.explain_conflict(error))?;
         let mut response = converter.convert(applied).await?;
         response.responses.pop();
         Ok(response)

@@ -238,10 +238,8 @@ async fn a_conflict_of_a_write_back_fails_its_whole_request(via: Via) -> anyhow:
 
         let ops = || (Op::put("other", ""), seats.write_back(&seat));
         let guard = store.lock("lock").acquire().await?;
-        let alone = seats.write_back(&seat).await.unwrap_err();
-        assert_says(&alone, r#""seat" has changed"#);
         for error in [
-            alone,
+            seats.write_back(&seat).await.unwrap_err(),
             store.txn().then(ops()).await.unwrap_err(),
             store.txn().then(Op::txn().then(ops())).await.unwrap_err(),
             store.txn().when(Compare::exists("other")).or_else(ops()).await.unwrap_err(),
@@ -250,6 +248,7 @@ async fn a_conflict_of_a_write_back_fails_its_whole_request(via: Via) -> anyhow:
         ] {
             let expected = (ErrorKind::Conflict, WriteOutcome::NotApplied);
             assert_eq!((error.kind(), error.outcome()), expected, "{error}");
+            assert_says(&error, r#""seat""#);
         }
         // A branch that is not taken has no conflict.
         assert!(!store.txn().when(Compare::exists("other")).then(ops()).await?.succeeded());

@@ -109,13 +109,18 @@ impl TxnCall {
     }
 
     pub(crate) fn wait(&mut self) -> Result<TxnResponse> {
-        let response = self.request_mut().wait()?;
-        TxnResponse::new(&self.op, &self.store, response)
+        let result = self.request_mut().wait();
+        self.convert(result)
     }
 
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<TxnResponse>> {
-        let response = self.request_mut().poll(context);
-        response.map(|response| TxnResponse::new(&self.op, &self.store, response?))
+        let result = self.request_mut().poll(context);
+        result.map(|result| self.convert(result))
+    }
+
+    fn convert(&self, result: Result<TxnCommandResponse>) -> Result<TxnResponse> {
+        let response = result.map_err(|error| self.op.explain_conflict(error))?;
+        TxnResponse::new(&self.op, &self.store, response)
     }
 
     pub(in crate::api) fn to_command(&self) -> Result<TxnCommand> {
@@ -149,6 +154,10 @@ impl TxnConverter {
         response: TxnCommandResponse,
     ) -> Result<TxnResponse> {
         self.response(complete_reads(&self.store, response, None)?.complete().await?)
+    }
+
+    pub(in crate::api) fn explain_conflict(&self, error: Error) -> Error {
+        self.op.explain_conflict(error)
     }
 
     /// Converts a response whose reads are complete.

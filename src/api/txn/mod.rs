@@ -28,9 +28,12 @@ pub use self::response::{OpResponse, TxnResponse};
 use super::call::impl_call;
 use crate::api::Store;
 use crate::base::ids::Revision;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Freshness;
 use crate::state_machine::txn::TxnCommand;
+
+/// The number of keys that the error of a conflict names.
+const MAX_NAMED_WRITE_BACKS: usize = 8;
 
 /// A request that checks conditions and executes one of two lists of operations atomically.
 ///
@@ -135,6 +138,31 @@ impl TxnOp {
             _ => 0,
         });
         1 + nested.max().unwrap_or(0)
+    }
+
+    /// Adds the keys of the write-backs to a conflict, whose rejection has only a revision.
+    fn explain_conflict(&self, mut error: Error) -> Error {
+        if error.kind() == ErrorKind::Conflict {
+            let mut records = Vec::new();
+            self.list_write_backs(&mut records);
+            if !records.is_empty() {
+                records.truncate(MAX_NAMED_WRITE_BACKS);
+                error.add_note(format_args!("the request writes back {}", records.join(", ")));
+            }
+        }
+        error
+    }
+
+    fn list_write_backs(&self, records: &mut Vec<String>) {
+        for op in self.then.iter().chain(&self.or_else) {
+            match &op.kind {
+                OpKind::Put(PutOp { put, if_revision: Some(revision), .. }) => {
+                    records.push(format!("\"{}\" of revision {revision}", put.key.escape_ascii()));
+                }
+                OpKind::Txn(nested) => nested.list_write_backs(records),
+                _ => {}
+            }
+        }
     }
 
     fn to_command(&self, store: &Store) -> Result<TxnCommand> {

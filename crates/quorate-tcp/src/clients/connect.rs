@@ -347,7 +347,9 @@ fn check_endpoint(seed: AddressPart<'_>) -> io::Result<()> {
     if seed.is_usable() {
         return Ok(());
     }
-    Err(io::Error::other(format!("the endpoint {:?} is invalid: use HOST:PORT", seed.location)))
+    let endpoint = seed.location;
+    let text = format!("the endpoint {endpoint:?} is invalid: use HOST:PORT, and commas in a list");
+    Err(io::Error::other(text))
 }
 
 /// Returns the resolver that all clients on a runtime use for `host`.

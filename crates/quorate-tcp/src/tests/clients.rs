@@ -163,8 +163,8 @@ fn invalid_seeds_are_reported_at_once_and_a_closed_port_after_the_timeout() {
     let cases: [(&[&str], &str); 6] = [
         (&[], "has no seeds"),
         (&["a:1", "b"], "\"b\" is invalid: use HOST:PORT"),
-        (&["a:1 b:2"], "is invalid: use HOST:PORT"),
-        (&["a:1;b:2"], "is invalid: use HOST:PORT"),
+        (&["a:1 b:2"], "use HOST:PORT, and commas"),
+        (&["a:1;b:2"], "use HOST:PORT, and commas"),
         (&["unix:///a"], "is a file"),
         (&["https://a:1"], "needs TLS"),
     ];

@@ -104,8 +104,10 @@ class Upgrade:
             formats = [float(line.split()[-1]) for line in lines if line.startswith("quorate_format{")]
             expect(max(formats, default=None), newest_format(build))
             log = (self.cluster.folder / f"{member.name}.log").read_text()
-            if RAISED in log:
-                expect_in("saved a snapshot", log.rpartition(RAISED)[2])
+            before, raised, after = log.rpartition(RAISED)
+            # A member that joins learns the format from a snapshot.
+            if raised and "installed a snapshot" not in before.splitlines()[-2]:
+                expect_in("saved a snapshot", after)
 
         for member in self.cluster.members:
             eventually(lambda: check(member))

@@ -140,7 +140,8 @@ impl Rollout {
     /// a random time of up to about two ticks.
     async fn approach_raise(&mut self) {
         let is_due = |core: &Core| {
-            let mut bound = core.machine().members().iter().filter(|it| it.incarnation.is_some());
+            let mut bound =
+                core.machine().members().iter().filter(|member| member.incarnation.is_some());
             has_risen(core) || bound.all(has_served)
         };
         for _ in 0..POLLS_PER_ELECTION * 4 {

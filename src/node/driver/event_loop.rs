@@ -3,45 +3,34 @@
 //! An iteration never waits for a disk. The mailbox limits the input, and thus the duration, of an
 //! iteration.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+mod inputs;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use slab::Slab;
 
-use crate::base::application_code::contain_panics;
-use crate::base::ids::Revision;
 use crate::base::status::Status;
 use crate::base::time::Instant;
 use crate::base::time::phase::PhaseTracker;
-use crate::cluster::io::{Input, Output, ReplicaInput, RequestId, RequestInput, Response};
+use crate::cluster::io::{Input, Output, ReplicaInput, RequestId, Response};
 use crate::cluster::lifecycle::Core;
-use crate::cluster::members::{BootstrapRequest, MemberInput};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::mvcc::RangeSet;
-use crate::requests::{
-    ControlRequest, Limits, ManagedLease, ReadRequest, Request, ResponseSender, StageTimes,
-    Submission, TypedRequest, WriteRequest, control, read, write,
-};
-use crate::state_machine::{
-    Command, CommandResponse, Effect, EncodedCommand, KEYS_PER_CHANGE, MAX_CHANGES, MemberChange,
-};
+use crate::requests::{Limits, StageTimes, Submission};
+use crate::state_machine::Effect;
 
+use super::held_requests::HeldRequests;
 use super::holder_reports::HolderReports;
 use super::job_reports::JobReports;
-use super::lookups;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
+use super::responses::Responses;
 use super::schedule_reports::{ScheduleReports, ScheduleStall};
 use super::slow_requests::SlowRequests;
-use super::waiters::{Waiter, Waiters};
+use super::waiters::Waiters;
 use super::write_queue::WriteQueue;
-
-/// The name that the log message uses for application code that panics while a response is being
-/// sent.
-const WAKER: &str = "the waker of a call";
 
 /// The capacity to which the queues of envelopes and effects shrink after an iteration. The mailbox
 /// limits only the bytes of envelopes, so a burst of small ones can make their queue very long.
@@ -55,14 +44,7 @@ pub struct Driver {
     pending_requests: Slab<PendingRequest>,
     batch: MailboxBatch,
     write_queue: WriteQueue,
-    /// Applied compactions that wait for garbage collection.
-    pending_compactions: Vec<PendingCompaction>,
-    /// The `EndSessions` requests of a closing node. Their responses are held back until no other
-    /// request is pending.
-    closers: Vec<PendingRequest>,
-    /// Lookups that are ready to run, because the local state is recent enough for them. Each
-    /// iteration responds to a limited number.
-    lookups: VecDeque<PendingRequest>,
+    held: HeldRequests,
     /// The effects of the entries of this iteration.
     effects: Vec<Effect>,
     waiters: Waiters,
@@ -76,24 +58,6 @@ pub struct Driver {
     responses: Responses,
 }
 
-/// An applied compaction whose caller waits for garbage collection on this member.
-#[derive(Debug)]
-struct PendingCompaction {
-    request: PendingRequest,
-    deadline: Instant,
-    command_response: CommandResponse,
-    /// The revision that garbage collection must reach before the response is sent.
-    gc_target: Option<Revision>,
-}
-
-/// The responses of an iteration, to be sent after the driver lock is released.
-#[derive(Default)]
-pub struct Responses {
-    responses: Vec<(PendingRequest, Response)>,
-    /// Leases that this node no longer keeps alive.
-    lost_leases: Vec<Arc<ManagedLease>>,
-}
-
 impl Driver {
     pub fn new(core: Core, limits: Limits) -> Self {
         Self {
@@ -101,9 +65,7 @@ impl Driver {
             core,
             pending_requests: Slab::new(),
             batch: MailboxBatch::default(),
-            pending_compactions: Vec::new(),
-            closers: Vec::new(),
-            lookups: VecDeque::new(),
+            held: HeldRequests::default(),
             effects: Vec::new(),
             waiters: Waiters::new(limits.election_timeout),
             job_reports: JobReports::default(),
@@ -186,9 +148,8 @@ impl Driver {
         }
 
         self.write_queue.observe(now, self.core.machine());
-        self.finish_compactions(now);
-        self.finish_lookups();
-        self.finish_drain();
+        let is_idle = self.pending_requests.is_empty() && self.write_queue.len() == 0;
+        self.held.end_iteration(now, &mut self.core, is_idle, &mut self.responses);
         self.slow.end_iteration(now, &self.core, &mut self.responses.responses);
         self.pass_on_effects(now);
         self.waiters.end_iteration(now, &self.core, &mut self.responses);
@@ -279,7 +240,7 @@ impl Driver {
 
     /// Returns the latest time at which the next iteration may start.
     pub fn wake_at(&self) -> Instant {
-        let at = self.lookups.front().map_or(self.core.wake_at(), |next| next.received_at);
+        let at = self.held.wake_at().unwrap_or_else(|| self.core.wake_at());
         let at = at.min(self.write_queue.wake_at());
         self.waiters.wake_at().map_or(at, |due| due.min(at))
     }
@@ -294,7 +255,7 @@ impl Driver {
         let has_more = gc.collect(record_count);
         // Also return true if garbage collection has progressed and compaction requests are waiting
         // for it. The caller then runs another iteration, which can respond to these requests.
-        has_more || (!self.pending_compactions.is_empty() && gc.physically_compacted() != before)
+        has_more || (self.held.has_compactions() && gc.physically_compacted() != before)
     }
 
     /// Removes and returns all unanswered requests and all managed leases when the node shuts down.
@@ -307,11 +268,10 @@ impl Driver {
         make_error: impl Fn() -> Error,
     ) -> Responses {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
-        let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
-        let admitted = self.pending_requests.drain().chain(compactions);
-        let admitted = admitted
-            .chain(self.closers.drain(..))
-            .chain(self.lookups.drain(..))
+        let admitted = self
+            .pending_requests
+            .drain()
+            .chain(self.held.take_all())
             .chain(responses.into_iter().map(|(request, _)| request))
             .chain(self.waiters.take_all().map(PendingRequest::timer));
         let mut unanswered = Responses::default();
@@ -345,81 +305,10 @@ impl Driver {
         out.extend([
             BoundedSize::new("registered requests", self.pending_requests.len(), limit),
             BoundedSize::new("queued writes", self.write_queue.len(), limit),
-            BoundedSize::new("compactions waiting for GC", self.pending_compactions.len(), limit),
-            BoundedSize::new("waiting lookups", self.lookups.len(), limit),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
         ]);
+        out.extend(self.held.sizes(limit));
         out.extend(self.waiters.sizes(limit));
-    }
-
-    /// Registers a request, and returns the input for the core.
-    ///
-    /// Returns `None` for a request that the driver handles without the core, such as a timer.
-    fn register_request(
-        &mut self,
-        now: Instant,
-        mut pending: PendingRequest,
-        mailbox: &Mailbox,
-    ) -> Option<Input> {
-        pending.admitted = Some(self.slow.clock.mark());
-        let deadline = pending.deadline();
-        let request_id = RequestId(self.pending_requests.vacant_key() as u64);
-        let input = match &mut pending.request {
-            Request::Write(write) => {
-                Input::Request(self.write_input(now, request_id, write, deadline))
-            }
-            Request::Read(read) => {
-                if let Some(response) = lookups::immediate_response(&self.core, read) {
-                    self.responses.push(pending, response);
-                    return None;
-                }
-                Input::Request(lookups::read_input(request_id, read, deadline))
-            }
-            Request::Control(control) => control_input(request_id, control, deadline),
-            Request::Wait(_) => {
-                if !pending.request.is_wait_of_loop() {
-                    mailbox.mark_completed(1, pending.bytes);
-                    pending.response.reserve_slot = None;
-                }
-                if let PendingRequest { request: Request::Wait(wait), response, .. } = pending {
-                    let waiter = Waiter { response, received_at: pending.received_at, deadline };
-                    let machine = self.core.machine();
-                    self.waiters.add(wait, waiter, machine, mailbox, &mut self.responses);
-                }
-                return None;
-            }
-        };
-
-        self.pending_requests.insert(pending);
-        Some(input)
-    }
-
-    /// Returns the input of the core for a write. It takes the payload out of `write`.
-    fn write_input(
-        &mut self,
-        now: Instant,
-        request_id: RequestId,
-        write: &mut WriteRequest,
-        deadline: Instant,
-    ) -> RequestInput {
-        match write {
-            WriteRequest::Command(command) | WriteRequest::Compact(write::Compact { command }) => {
-                self.waiters.key_queues.on_write(now, request_id.0, command);
-                self.waiters.jobs.on_write(request_id, command);
-                RequestInput::Write { request_id, command: command.take(), deadline }
-            }
-            WriteRequest::KeepAlive(write::KeepAlive { lease }) => {
-                RequestInput::KeepAlive { request_id, lease: *lease, deadline }
-            }
-            WriteRequest::OpenLease(write::OpenLease { opening }) => {
-                RequestInput::OpenLease { request_id, opening: Box::new(opening.take()), deadline }
-            }
-            WriteRequest::Leave(_) => {
-                let leave = MemberChange::Leave { id: self.core.address().node };
-                let command = EncodedCommand::new(&Command::ChangeMembers(Box::new(leave)));
-                RequestInput::Write { request_id, command, deadline }
-            }
-        }
     }
 
     /// Handles the response of the core to a request.
@@ -431,152 +320,7 @@ impl Driver {
         // After a large batch, most of the core's remaining outputs are responses. Reserve room for
         // all of them now, so that the vector is not reallocated repeatedly.
         self.responses.responses.reserve(self.core.output_count() + 1);
-
-        let machine = self.core.machine();
-        match (&pending.request, response) {
-            (
-                Request::Write(WriteRequest::Compact(_)),
-                Response::Applied(command_response @ CommandResponse::Compacted { .. }),
-            ) => {
-                self.pending_compactions.push(PendingCompaction {
-                    deadline: pending.deadline(),
-                    request: pending,
-                    command_response,
-                    gc_target: machine.mvcc().compacted(),
-                });
-            }
-            (Request::Control(ControlRequest::EndSessions(_)), Response::Done) => {
-                self.closers.push(pending);
-            }
-            (Request::Read(ReadRequest::Lookup(_) | ReadRequest::Members(_)), Response::Done) => {
-                self.lookups.push_back(pending);
-            }
-            (_, response) => self.responses.push(pending, response),
-        }
-    }
-
-    /// Responds to the waiting lookups, with a limit on the work in one iteration.
-    ///
-    /// The limit is the number of items that one log entry may examine.
-    fn finish_lookups(&mut self) {
-        let mut items = 0;
-        while items < MAX_CHANGES * KEYS_PER_CHANGE
-            && let Some(pending) = self.lookups.pop_front()
-        {
-            let response = match &pending.request {
-                Request::Read(ReadRequest::Lookup(lookup)) => lookups::run(&self.core, lookup),
-                _ => Ok(read::Members.respond(Box::new(self.core.member_list()))),
-            };
-            let response = response.unwrap_or_else(Response::Failed);
-            items += lookups::examined_items(&response);
-            self.responses.push(pending, response);
-        }
-    }
-
-    /// Responds to a closing node's `EndSessions` requests, which lets the close continue.
-    ///
-    /// The responses are sent once no request is pending and this member has no vote left to hand
-    /// over. A node without a leader does not wait for its requests.
-    fn finish_drain(&mut self) {
-        let is_idle = self.pending_requests.is_empty()
-            && self.write_queue.len() == 0
-            && self.pending_compactions.is_empty()
-            && self.lookups.is_empty();
-        let may_close = || (is_idle || self.core.is_leaderless()) && !self.core.delays_close();
-        while let Some(closer) = self.closers.pop_if(|_| may_close()) {
-            self.responses.push(closer, Response::Done);
-        }
-    }
-
-    /// Responds to compactions whose garbage is collected or whose deadline has passed.
-    fn finish_compactions(&mut self, now: Instant) {
-        let collected = self.core.garbage_collector().physically_compacted();
-        let is_finished = |compaction: &mut PendingCompaction| {
-            collected >= compaction.gc_target || compaction.deadline <= now
-        };
-        for compaction in self.pending_compactions.extract_if(.., is_finished) {
-            let response = if collected >= compaction.gc_target {
-                Response::Applied(compaction.command_response)
-            } else {
-                let text = "the compaction was applied, but garbage collection did not finish \
-                            here in time: it continues in the background";
-                Response::Failed(Error::new(ErrorKind::Timeout, text).with_unknown_outcome())
-            };
-            self.responses.push(compaction.request, response);
-        }
-    }
-}
-
-fn control_input(request_id: RequestId, control: &mut ControlRequest, deadline: Instant) -> Input {
-    match *control {
-        ControlRequest::SetServing(control::SetServing { is_serving }) => {
-            Input::Request(RequestInput::SetServing { request_id, is_serving })
-        }
-        ControlRequest::BeginStop(_) => Input::Request(RequestInput::BeginStop { request_id }),
-        ControlRequest::EndSessions(_) => Input::Request(RequestInput::EndSessions { request_id }),
-        ControlRequest::Transfer(control::Transfer { to, is_explicit }) => {
-            Input::Replica(ReplicaInput::TransferLeadership {
-                request_id,
-                to,
-                is_explicit,
-                deadline,
-            })
-        }
-        ControlRequest::Bootstrap(control::Bootstrap { ref mut data }) => {
-            let data = std::mem::take(data);
-            MemberInput::Bootstrap(BootstrapRequest { request_id, data }).into()
-        }
-    }
-}
-
-impl Responses {
-    fn push(&mut self, request: PendingRequest, response: Response) {
-        self.responses.push((request, response));
-    }
-
-    /// Responds to a caller that no longer counts as a pending request.
-    pub(super) fn end_wait(&mut self, waiter: ResponseSender, response: Response) {
-        self.push(PendingRequest::timer(waiter), response);
-    }
-
-    /// Sends the responses. The driver lock must be released first.
-    pub fn send(self, mailbox: &Mailbox) {
-        // Release the requests from the mailbox's limits. Skip timers, which were released when
-        // they started.
-        let mut count = 0;
-        let mut bytes = 0;
-        for (pending, _) in &self.responses {
-            if !pending.is_timer() {
-                count += 1;
-                bytes += pending.bytes;
-            }
-        }
-        if count > 0 {
-            mailbox.mark_completed(count, bytes);
-        }
-        contain_panics(WAKER, self.responses, |(pending, response)| {
-            pending.response.send(response.into_result());
-        });
-        for lease in &self.lost_leases {
-            lease.announce_end();
-        }
-    }
-
-    /// Returns whether a request fails because no member has one of its values.
-    #[cfg(any(test, feature = "internals"))]
-    pub fn has_corruption(&self) -> bool {
-        let is_corrupt =
-            |response: &Response| matches!(response, Response::Failed(error) if error.is_corrupt());
-        self.responses.iter().any(|(_, response)| is_corrupt(response))
-    }
-
-    /// Drops all requests without a response, as if the process had been killed.
-    #[cfg(any(test, feature = "internals"))]
-    pub fn drop_silently(self) {
-        drop(self.responses);
-        for lease in &self.lost_leases {
-            lease.announce_end();
-        }
+        self.held.on_response(pending, response, &self.core, &mut self.responses);
     }
 }
 

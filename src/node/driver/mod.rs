@@ -28,6 +28,7 @@ mod disk_io;
 mod event_loop;
 mod flood_pause;
 mod hand_overs;
+mod held_requests;
 mod holder_reports;
 mod job_reports;
 mod job_waiters;
@@ -37,6 +38,7 @@ mod open;
 #[cfg(feature = "metrics")]
 pub(super) mod queue_samples;
 mod recovery;
+mod responses;
 mod restore;
 mod schedule_reports;
 mod slow_requests;

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use super::claim_waiters::ClaimWaiters;
-use super::event_loop::Responses;
 use super::hand_overs::HandOverWaiters;
 use super::job_waiters::{JobWaiter, JobWaiters};
 use super::lookups::direct_only_error;
 use super::mailbox::Mailbox;
+use super::responses::Responses;
 use crate::base::time::{Instant, timeouts};
 use crate::cluster::lifecycle::Core;
 #[cfg(any(test, feature = "internals"))]

@@ -6,6 +6,7 @@ mod shares;
 mod turns;
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use super::*;
 use crate::base::entry::{ConfState, HardState, SnapshotMetadata};
 use crate::base::format::Format;
-use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
+use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::base::sync::oneshot;
 use crate::cluster::consensus::Ticket;
 use crate::cluster::io::{DiskInput, SnapshotInput};
@@ -24,9 +25,12 @@ use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
 use crate::mvcc::watch::{CursorOutput, EventCursor, Notifier, WatchSpec};
 use crate::node::driver::mailbox::MailboxLimits;
-use crate::requests::{Submission, read, wait, write};
+use crate::requests::{Request, Submission, read, wait, write};
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
-use crate::state_machine::{Command, EncodedCommand, Genesis, MAX_CHANGES, Member, StateMachine};
+use crate::state_machine::{
+    Command, CommandResponse, EncodedCommand, Genesis, KEYS_PER_CHANGE, MAX_CHANGES, Member,
+    StateMachine,
+};
 
 const ME: NodeId = NodeId::new(1);
 const LEASE: LeaseId = LeaseId::new(7);

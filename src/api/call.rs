@@ -34,7 +34,7 @@ pub(crate) use self::poll_monitor::PollMonitor;
 pub(crate) use self::response::PendingResponse;
 pub(crate) use self::steps::{Steps, StepsLeft, yield_now};
 pub(crate) use self::task::BackgroundTask;
-use super::kv::encode_command;
+use super::encode::encode_command;
 use crate::api::Store;
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::Store;
 use super::call::{CallContext, PlainCall, on_response};
-use super::kv::encode_command;
+use super::encode::encode_command;
 use super::lag::record_round_trip;
 use super::retry::{MIN_PAUSE, pause};
 use super::txn::{Op, Txn, TxnConverter, TxnResponse, txn_response};

@@ -1,7 +1,8 @@
 //! Compactions and hashes.
 
 use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, yield_now};
-use super::kv::{encode_command, write_error};
+use super::encode::encode_command;
+use super::kv::write_error;
 use super::response::{CompactResponse, HashResponse, Header};
 use crate::api::Store;
 use crate::base::ids::Revision;

@@ -36,6 +36,7 @@ mod cleanup;
 mod cluster;
 mod cursor;
 mod direct_reads;
+pub(crate) mod encode;
 mod fence;
 pub(crate) mod kv;
 mod lag;

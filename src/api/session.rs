@@ -18,7 +18,8 @@ use bytes::Bytes;
 use crate::api::call::{
     Call, CallContext, Method, MethodCall, Notice, Steps, SubmitContext, Submitted, impl_call,
 };
-use crate::api::kv::{encode_command, write_error};
+use crate::api::encode::encode_command;
+use crate::api::kv::write_error;
 use crate::api::lease::{effective_ttl, renew_command};
 use crate::api::retry::pause;
 use crate::base::ids::{LeaseId, Revision};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::call::{CallContext, faulty_response};
 use super::cleanup::{KeyDeletion, TrackedTxn};
-use super::kv::encode_command;
+use super::encode::encode_command;
 use super::lag::is_slow;
 use super::retry::pause;
 use super::{ReservedKey, Store};

@@ -33,7 +33,7 @@ use std::time::Duration;
 use super::steps::{Steps, StepsLeft};
 use super::{CallContext, MAX_RESPONSE_DELAY, polled_after_completion};
 use crate::api::Store;
-use crate::api::kv::encode_command;
+use crate::api::encode::encode_command;
 use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::lookups::{check_pages, limit_pages};
 use super::{ServedClient, log_administration};
 use crate::api::call::{PlainCall, Steps};
-use crate::api::kv::encode_relayed;
+use crate::api::encode::encode_relayed;
 use crate::api::txn::complete_reads;
 use crate::base::codec::checksum;
 use crate::base::ids::LeaseId;

@@ -5,12 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::call::{Call, CallContext};
-use super::kv::write_error;
 use crate::api::Store;
 use crate::error::Result;
 use crate::mvcc::{IntoBytes, KeyRange};
 use crate::requests::{read, wait};
-use crate::state_machine::{AttributeChanges, Command, CommandResponse, check_attribute_changes};
+use crate::state_machine::{AttributeChanges, check_attribute_changes};
 
 /// A handle to the attributes: replicated data of the application that is not part of the keys.
 ///
@@ -141,8 +140,5 @@ async fn set(context: &CallContext, changes: Vec<(Bytes, Option<Bytes>)>) -> Res
         full_changes.insert(context.store.scope().full_key(key)?, value);
     }
     check_attribute_changes(&full_changes)?;
-    match context.write(&Command::SetAttributes(full_changes)).await? {
-        CommandResponse::AttributeSet { existed } => Ok(existed),
-        other => Err(write_error("change of an attribute", other)),
-    }
+    Ok(context.write(full_changes).await?.existed)
 }

@@ -41,8 +41,8 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::sync::thread::{self, Thread};
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::command::TypedCommand;
 use crate::requests::{Scheduler, TypedRequest};
-use crate::state_machine::{Command, CommandResponse};
 
 /// The extra time that a blocking call waits after its timeout, so that the node's own timeout
 /// error can arrive.
@@ -398,7 +398,7 @@ impl CallContext {
     }
 
     /// Proposes a command.
-    pub(crate) async fn write(&self, command: &Command) -> Result<CommandResponse> {
+    pub(crate) async fn write<C: TypedCommand>(&self, command: C) -> Result<C::Response> {
         self.submit(encode_command(&self.store, command)?).await
     }
 

@@ -9,15 +9,16 @@ use super::call::{CallContext, PlainCall, on_response};
 use super::encode::encode_command;
 use super::lag::record_round_trip;
 use super::retry::{MIN_PAUSE, pause};
-use super::txn::{Op, Txn, TxnConverter, TxnResponse, txn_response};
+use super::txn::{Op, Txn, TxnConverter, TxnResponse};
 use crate::base::ids::LeaseId;
 use crate::base::time::Instant;
 use crate::error::{Error, Result};
+use crate::requests::command::{self, Encoded};
 use crate::requests::{
     LeavingKey, PendingDeletion, ResponseValue, Submission, SubmitMode, must_repeat_cleanup,
 };
-use crate::state_machine::txn::TxnCommandResponse;
-use crate::state_machine::{Command, CommandResponse, EncodedCommand, KeyAge};
+use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::state_machine::{Command, KeyAge};
 
 /// The deletion of a key that its caller no longer needs: see [`PendingDeletion::of_key`].
 ///
@@ -57,7 +58,8 @@ impl KeyDeletion {
     ) -> Result<bool> {
         let store = self.store.clone();
         let key = self.key.clone();
-        let encoded = encode_command(&store, &self.pending().command);
+        let encoded =
+            encode_command(&store, TxnCommand::release(key.clone(), self.lease, self.age));
         let tracked = TrackedTxn::new(&store, encoded, move |result| {
             if result.is_err() {
                 self.run_in_background();
@@ -85,7 +87,7 @@ impl KeyDeletion {
 /// holder can mark its key as lost before the transaction is submitted.
 pub(crate) struct ReleaseTxn {
     converter: TxnConverter,
-    encoded: EncodedCommand,
+    encoded: Encoded<command::Txn>,
 }
 
 impl ReleaseTxn {
@@ -94,7 +96,7 @@ impl ReleaseTxn {
         let txn = store.txn().then(ops).then(Op::delete(key));
         let command = txn.call.to_command()?;
         command.check(store.backend_limits().max_txn_ops, store.scope().prefix_len())?;
-        let encoded = encode_command(store, &Command::Txn(command))?;
+        let encoded = encode_command(store, command)?;
         Ok(Self { converter: txn.call.into_converter(), encoded })
     }
 
@@ -191,7 +193,7 @@ impl Store {
 /// ends first, `cleanup` does not run. In that case the backend also stops renewing its leases. So
 /// if the transaction has attached a key to such a lease, the key expires.
 pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> {
-    call: PlainCall<CommandResponse>,
+    call: PlainCall<command::Txn>,
     /// `None` after the response has arrived.
     cleanup: Option<F>,
     /// The full key that the write or its cleanup deletes. It becomes a [`LeavingKey`] if this
@@ -201,7 +203,11 @@ pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'sta
 }
 
 impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
-    pub(super) fn new(store: &Store, encoded: Result<EncodedCommand>, cleanup: F) -> Result<Self> {
+    pub(super) fn new(
+        store: &Store,
+        encoded: Result<Encoded<command::Txn>>,
+        cleanup: F,
+    ) -> Result<Self> {
         match encoded {
             Ok(encoded) => {
                 let call = PlainCall::plain(store, encoded);
@@ -226,7 +232,7 @@ impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
     }
 
     pub(super) async fn run(mut self, context: &CallContext) -> Result<TxnCommandResponse> {
-        let result = self.call.complete(context).await.and_then(txn_response);
+        let result = self.call.complete(context).await.map(|txn| txn.0);
         record_round_trip(self.call.store(), self.started_at, result.is_ok());
         let cleanup = self.cleanup.take().expect("only this method and `drop` take it");
         if let Err(error) = &result {
@@ -248,7 +254,7 @@ impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> Drop for TrackedTxn
         on_response(store, receiver, move |result| {
             if let Ok(result) = result {
                 record_round_trip(&handle, started_at, result.is_ok());
-                cleanup(result.and_then(CommandResponse::from_response).and_then(txn_response));
+                cleanup(result.and_then(command::Txn::from_response).map(|txn| txn.0));
             }
             drop(leaving);
         });
@@ -261,9 +267,9 @@ pub(crate) async fn run_tracked(
     context: &CallContext,
     cleanup: impl FnOnce(Result<&TxnResponse, &Error>) + Send + 'static,
 ) -> Result<TxnResponse> {
-    let command = txn.call.to_command().map(Command::Txn);
+    let command = txn.call.to_command();
     let converter = Arc::new(txn.call.into_converter());
-    let encoded = command.and_then(|command| encode_command(&converter.store, &command));
+    let encoded = command.and_then(|command| encode_command(&converter.store, command));
     let shared = Arc::clone(&converter);
     let tracked = TrackedTxn::new(&converter.store, encoded, move |result| {
         cleanup(result.and_then(|response| shared.convert_now(response)).as_ref());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::call::{Call, CallContext};
-use super::kv::write_error;
+use super::encode::encode_unchecked;
 use super::members::changed_list;
 use super::retry::pause;
 use crate::api::{Members, Store};
@@ -12,8 +12,8 @@ use crate::base::ids::NodeId;
 use crate::base::members::{MemberList, MemberRole};
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::command::RaiseFormat;
 use crate::requests::{control, read, stopping_error};
-use crate::state_machine::{Command, CommandResponse, EncodedCommand};
 
 /// Creates a call that transfers the leadership to another member.
 pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
@@ -40,12 +40,10 @@ pub(crate) fn raise_format(store: &Store, wanted: Format) -> Call<()> {
             }
             let lacking = members_without(&*context.submit(read::Members).await?, wanted);
             if lacking.is_empty() {
-                let raise = EncodedCommand::new(&Command::RaiseFormat { format: before.next() });
-                match context.submit(raise).await? {
-                    CommandResponse::Announced if store.info().format > before => continue,
-                    // A rollback or a change of the members has come first.
-                    CommandResponse::Announced => {}
-                    other => return Err(write_error("raise of the format", other)),
+                context.submit(encode_unchecked(RaiseFormat { format: before.next() })?).await?;
+                // The format stays if a rollback or a change of the members has come first.
+                if store.info().format > before {
+                    continue;
                 }
             }
 

@@ -4,6 +4,7 @@ use super::Store;
 use super::fence::check_fence_count;
 use crate::error::{Error, Result};
 use crate::requests::Limits;
+use crate::requests::command::{Encoded, TypedCommand};
 use crate::state_machine::{Attempt, Command, EncodedCommand, Restriction};
 
 /// The maximum size of the stamp that a client adds to each command.
@@ -20,8 +21,11 @@ const MAX_STAMP_BYTES: usize = 320;
 /// - The command is invalid or too large.
 /// - The data that the command adds exceeds the quota. For a client, the quota is checked when its
 ///   member encodes the command again.
-pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<EncodedCommand> {
-    encode_attempt(store, command, None)
+pub(crate) fn encode_command<C: TypedCommand>(
+    store: &Store,
+    command: C,
+) -> Result<Encoded<C::Response>> {
+    command.encode_with(|command| encode_attempt(store, command, None))
 }
 
 /// Like [`encode_command`], for a command that can be an attempt of a call of `transact`.
@@ -46,6 +50,11 @@ pub(super) fn encode_attempt(
     check_request_size(encoded.payload.len(), &store.backend_limits())?;
     store.backend().check_quota(command)?;
     Ok(encoded)
+}
+
+/// Encodes a command that manages the cluster. The size limit and the quota apply only to data.
+pub(super) fn encode_unchecked<C: TypedCommand>(command: C) -> Result<Encoded<C::Response>> {
+    command.encode_with(|command| Ok(EncodedCommand::new(command)))
 }
 
 fn check_request_size(bytes: usize, limits: &Limits) -> Result<()> {

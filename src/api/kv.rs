@@ -12,13 +12,14 @@ use bytes::Bytes;
 use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use super::lease::effective_ttl;
 use super::response::{DeleteResponse, PutResponse};
-use super::txn::{Op, OpKind, PutOp, mismatch_error, put_if_revision};
+use super::txn::{Op, OpKind, PutOp, put_if_revision};
 use crate::api::Store;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
-use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, OpCommandResponse, PutCommand};
-use crate::state_machine::{Command, CommandResponse};
+use crate::requests::command::{self, Deleted, Written};
+use crate::state_machine::Command;
+use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
 
 /// Writes a value under a key. Created by [`Store::put`].
 ///
@@ -182,7 +183,7 @@ impl Put {
 }
 
 impl Method for PutMethod {
-    type BackendResponse = CommandResponse;
+    type BackendResponse = Written;
     type Response = PutResponse;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
@@ -194,11 +195,12 @@ impl Method for PutMethod {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }
+        let write = |put| context.write(command::Put(put));
         if self.ttl.is_none() && !self.if_absent {
-            let Some(revision) = self.if_revision else { return context.write(&Command::Put(put)) };
+            let Some(revision) = self.if_revision else { return write(Command::Put(put)) };
             // The error of a conflict names the key.
             self.put.key = context.store.scope().strip_key(&put.key);
-            return context.write(&Command::Txn(put_if_revision(put, revision)));
+            return write(Command::Txn(put_if_revision(put, revision)));
         }
 
         let ttl = match self.ttl {
@@ -208,28 +210,18 @@ impl Method for PutMethod {
         let scope = context.store.scope().lease_scope();
         let extended = ExtendedPutCommand { ttl, scope, if_absent: self.if_absent, put };
         extended.check()?;
-        context.write(&Command::ExtendedPut(Box::new(extended)))
+        write(Command::ExtendedPut(Box::new(extended)))
     }
 
-    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<PutResponse>> {
-        Ok(Steps::Done(match response {
-            CommandResponse::Put { revision, prev } => PutResponse::new(store, revision, prev),
-            CommandResponse::ExtendedPut { revision, prev, written, granted } => {
-                PutResponse { written, lease: granted, ..PutResponse::new(store, revision, prev) }
-            }
-            CommandResponse::Txn(mut txn) => match txn.responses.pop() {
-                Some(OpCommandResponse::Put { revision, prev }) => {
-                    PutResponse::new(store, revision, prev)
-                }
-                _ if txn.succeeded => return Err(mismatch_error()),
-                _ => {
-                    let key = self.put.key.escape_ascii();
-                    let text = format!("\"{key}\" has changed since it was read: read it again");
-                    return Err(Error::new(ErrorKind::Conflict, text));
-                }
-            },
-            other => return Err(write_error("put", other)),
-        }))
+    fn finish(&mut self, store: &Store, response: Written) -> Result<Steps<PutResponse>> {
+        let Written { revision, prev, written, granted } = response;
+        if !written && self.if_revision.is_some() {
+            let key = self.put.key.escape_ascii();
+            let text = format!("\"{key}\" has changed since it was read: read it again");
+            return Err(Error::new(ErrorKind::Conflict, text));
+        }
+        let response = PutResponse::new(store, revision, prev);
+        Ok(Steps::Done(PutResponse { written, lease: granted, ..response }))
     }
 }
 
@@ -342,22 +334,16 @@ impl Delete {
 }
 
 impl Method for DeleteMethod {
-    type BackendResponse = CommandResponse;
+    type BackendResponse = Deleted;
     type Response = DeleteResponse;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let range = context.store.scope().full_range(self.delete.range.clone())?;
-        context.write(&Command::Delete(DeleteCommand { range, ..self.delete }))
+        context.write(DeleteCommand { range, ..self.delete })
     }
 
-    fn finish(
-        &mut self,
-        store: &Store,
-        response: CommandResponse,
-    ) -> Result<Steps<DeleteResponse>> {
-        let CommandResponse::Deleted { revision, count, prev } = response else {
-            return Err(write_error("delete", response));
-        };
+    fn finish(&mut self, store: &Store, response: Deleted) -> Result<Steps<DeleteResponse>> {
+        let Deleted { revision, count, prev } = response;
         Ok(Steps::Done(DeleteResponse::new(store, revision, count, prev)))
     }
 }
@@ -365,22 +351,5 @@ impl Method for DeleteMethod {
 impl From<Delete> for Op {
     fn from(delete: Delete) -> Self {
         Self::of_request(&delete.call, |method| Ok(OpKind::Delete(method.delete.clone())))
-    }
-}
-
-/// Returns the error for a write that did not succeed.
-pub(crate) fn write_error(what: &str, response: CommandResponse) -> Error {
-    match response {
-        CommandResponse::Rejected(rejection) => rejection.into(),
-        // The log can contain several copies of a write. This copy changed nothing, because the
-        // member had already restarted or stopped waiting for the write. An earlier copy may have
-        // been applied.
-        CommandResponse::Superseded => {
-            let message =
-                format!("this member stopped waiting for the {what} before it was applied");
-            Error::new(ErrorKind::Unavailable, message).with_unknown_outcome()
-        }
-        // The response can contain stored values, so the text omits it.
-        _ => Error::corrupt(format!("unexpected response to the {what}")).with_unknown_outcome(),
     }
 }

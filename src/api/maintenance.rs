@@ -2,14 +2,13 @@
 
 use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, yield_now};
 use super::encode::encode_command;
-use super::kv::write_error;
 use super::response::{CompactResponse, HashResponse, Header};
 use crate::api::Store;
 use crate::base::ids::Revision;
 use crate::error::Result;
 use crate::mvcc::STEP_KEYS;
+use crate::requests::command::{self, Compacted};
 use crate::requests::{HashResult, KeyHash, read, write};
-use crate::state_machine::{Command, CommandResponse};
 
 /// A request that discards old versions, created by [`Store::compact`](crate::Store::compact).
 ///
@@ -72,30 +71,21 @@ impl Compact {
 }
 
 impl Method for CompactMethod {
-    type BackendResponse = CommandResponse;
+    type BackendResponse = Compacted;
     type Response = CompactResponse;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         context.store.scope().check_whole_store("a compaction")?;
-        let command = Command::Compact { revision: self.revision };
-        if !self.physical {
-            return context.write(&command);
+        let encoded = encode_command(context.store, command::Compact { revision: self.revision })?;
+        if self.physical {
+            context.submit(write::Compact { command: encoded.command })
+        } else {
+            context.submit(encoded)
         }
-        let command = encode_command(context.store, &command)?;
-        context.submit(write::Compact { command })
     }
 
-    fn finish(
-        &mut self,
-        store: &Store,
-        response: CommandResponse,
-    ) -> Result<Steps<CompactResponse>> {
-        match response {
-            CommandResponse::Compacted { revision } => {
-                Ok(Steps::Done(CompactResponse { header: Header::new(store, revision) }))
-            }
-            other => Err(write_error("compaction", other)),
-        }
+    fn finish(&mut self, store: &Store, response: Compacted) -> Result<Steps<CompactResponse>> {
+        Ok(Steps::Done(CompactResponse { header: Header::new(store, response.revision) }))
     }
 }
 

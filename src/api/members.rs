@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::call::{Call, CallContext, StepsLeft};
-use super::kv::write_error;
+use super::encode::encode_unchecked;
 use super::retry::LoopMonitor;
 use super::watch::{
     Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, end_after_error, impl_stream,
@@ -15,8 +15,9 @@ use crate::base::ids::{Index, NodeId};
 use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
 use crate::config::check_text;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::command::MemberChanged;
 use crate::requests::{read, wait};
-use crate::state_machine::{Command, CommandResponse, EncodedCommand, InviteCommand, MemberChange};
+use crate::state_machine::{InviteCommand, MemberChange};
 
 /// A handle that lists and changes the members of a cluster: see [`Node::members`].
 ///
@@ -425,17 +426,8 @@ pub(super) fn changed_list(store: &Store, seen: Index) -> Call<MemberList> {
 
 /// Requests a membership change, and returns the id of the affected member.
 async fn change(context: &CallContext, change: MemberChange) -> Result<NodeId> {
-    // This bypasses `encode_command`: the size limit and the quota apply only to the caller's data.
-    let command = EncodedCommand::new(&Command::ChangeMembers(Box::new(change)));
-    changed_member(context.submit(command).await?)
-}
-
-/// Returns the id of the member that a change affected, or the reason why the change was refused.
-pub(crate) fn changed_member(response: CommandResponse) -> Result<NodeId> {
-    match response {
-        CommandResponse::MemberChanged(id) => Ok(id),
-        other => Err(write_error("change of the members", other)),
-    }
+    let MemberChanged(id) = context.submit(encode_unchecked(Box::new(change))?).await?;
+    Ok(id)
 }
 
 async fn local_list(context: &CallContext) -> Result<MemberList> {

@@ -66,7 +66,6 @@ pub(crate) mod typed;
 mod versions;
 pub(crate) mod watch;
 
-pub(crate) use self::members::changed_member;
 pub use access::Access;
 // Re-exported because `coordination/` does not import from `mvcc` directly.
 pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, SortBy, decode_text};

@@ -19,16 +19,15 @@ use crate::api::call::{
     Call, CallContext, Method, MethodCall, Notice, Steps, SubmitContext, Submitted, impl_call,
 };
 use crate::api::encode::encode_command;
-use crate::api::kv::write_error;
 use crate::api::lease::{effective_ttl, renew_command};
 use crate::api::retry::pause;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::command::Grant;
 use crate::requests::{
-    self, HoldKind, LeaseOpened, LeaseOpening, ManagedLease, WaiterKey, closing_error, write,
+    self, HoldKind, LeaseOpening, ManagedLease, UnclaimedLease, WaiterKey, closing_error, write,
 };
-use crate::state_machine::{Command, CommandResponse, Rejection};
 
 /// How often a caller checks for the renewal of a session that is about to expire. Polling in this
 /// rare case saves waking all tasks of the session at every renewal.
@@ -174,7 +173,7 @@ impl OpenSession {
 }
 
 impl Method for OpenMethod {
-    type BackendResponse = LeaseOpened;
+    type BackendResponse = UnclaimedLease;
     type Response = Session;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
@@ -188,7 +187,7 @@ impl Method for OpenMethod {
             Some(_) if is_tied => {
                 return Err(Error::invalid("end_on_crash needs a new lease, not an adopted one"));
             }
-            Some(lease) => renew_command(store, lease),
+            Some(lease) => encode_command(store, renew_command(store, lease))?.command,
             None => {
                 let min_ttl = store.backend_limits().min_session_ttl;
                 let ttl = effective_ttl(self.ttl, min_ttl)?;
@@ -196,49 +195,40 @@ impl Method for OpenMethod {
                 let has_process = is_tied || store.backend_limits().ends_sessions_with_boot;
                 let process = has_process.then(|| store.info().client.unwrap_or(0));
                 let lease = self.chosen.unwrap_or_default();
-                Command::Grant { lease, ttl, scope: scope.clone(), process }
+                encode_command(store, Grant { lease, ttl, scope: scope.clone(), process })?.command
             }
         };
-        let command = encode_command(store, &command)?;
         let may_have_key = self.chosen.is_some();
         let opening =
             LeaseOpening { command, adopted, scope, is_tied, may_have_key, renewal_advance };
         context.submit(write::OpenLease { opening: Box::new(opening) })
     }
 
-    fn finish(&mut self, store: &Store, opened: LeaseOpened) -> Result<Steps<Session>> {
-        match opened {
-            LeaseOpened::Managed(unclaimed) => {
-                let session_ref =
-                    SessionRef { store: store.unfenced(), managed_lease: unclaimed.claim() };
-                if let Some(lease) = self.adopted
-                    && session_ref.managed_lease.is_tied
-                {
-                    session_ref.end();
-                    return Err(Error::invalid(format!(
-                        "lease {lease} ends with the process that granted it, and cannot be \
-                         adopted: open a new session"
-                    )));
-                }
-
-                let hold = SessionHold::of(session_ref.clone(), HoldKind::Handle);
-                let session = Session { session_ref, _hold: Some(hold), fence: None };
-                // The TTL started when the request was made, and the request may have waited a long
-                // time for a leader. If less than a third of the TTL is left, drop this session and
-                // open a new session.
-                if self.adopted.is_none() && session.session_ref.remaining() < session.ttl() / 3 {
-                    let timeout = self.deadline.since(store.now());
-                    let mut again = store.session(self.ttl).timeout(timeout);
-                    again.call.method_mut().is_tied = self.is_tied;
-                    return Ok(Steps::of(again.into_future()));
-                }
-                session.session_ref.managed_lease.hand_over(store.info().cluster);
-                Ok(Steps::Done(session))
-            }
-            LeaseOpened::Failed(response) => {
-                Err(write_error("request to open a session", response))
-            }
+    fn finish(&mut self, store: &Store, unclaimed: UnclaimedLease) -> Result<Steps<Session>> {
+        let session_ref = SessionRef { store: store.unfenced(), managed_lease: unclaimed.claim() };
+        if let Some(lease) = self.adopted
+            && session_ref.managed_lease.is_tied
+        {
+            session_ref.end();
+            return Err(Error::invalid(format!(
+                "lease {lease} ends with the process that granted it, and cannot be adopted: open \
+                 a new session"
+            )));
         }
+
+        let hold = SessionHold::of(session_ref.clone(), HoldKind::Handle);
+        let session = Session { session_ref, _hold: Some(hold), fence: None };
+        // The TTL started when the request was made, and the request may have waited a long time
+        // for a leader. If less than a third of the TTL is left, drop this session and open a new
+        // session.
+        if self.adopted.is_none() && session.session_ref.remaining() < session.ttl() / 3 {
+            let timeout = self.deadline.since(store.now());
+            let mut again = store.session(self.ttl).timeout(timeout);
+            again.call.method_mut().is_tied = self.is_tied;
+            return Ok(Steps::of(again.into_future()));
+        }
+        session.session_ref.managed_lease.hand_over(store.info().cluster);
+        Ok(Steps::Done(session))
     }
 }
 
@@ -474,10 +464,9 @@ impl SessionRef {
 
     /// Revokes the lease of a session that has ended. Succeeds also if the lease is already gone.
     async fn revoke(&self, context: &CallContext) -> Result<()> {
-        match context.write(&self.managed_lease.id().revocation()).await? {
-            CommandResponse::Revoked { .. }
-            | CommandResponse::Rejected(Rejection::LeaseNotFound(_)) => Ok(()),
-            other => Err(write_error("request to close a session", other)),
+        match context.write(self.managed_lease.id().revocation()).await {
+            Err(error) if error.kind() == ErrorKind::LeaseNotFound => Ok(()),
+            result => result.map(drop),
         }
     }
 

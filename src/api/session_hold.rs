@@ -174,7 +174,7 @@ impl Drop for SessionHold {
         let must_close = managed_lease.remove_hold(self.kind);
         // If the session ended earlier, leave the lease alone: another session may have adopted it.
         if must_close && self.session_ref.end() {
-            store.write_in_background(managed_lease.id().revocation());
+            store.write_in_background(managed_lease.id().revocation().into());
         }
     }
 }

@@ -20,8 +20,7 @@ use crate::state_machine::txn::{
     PutCommand, TxnCommand, TxnCommandResponse,
 };
 use crate::state_machine::{
-    Command, EncodedCommand, EntryRole, KeyAge, Sharing, Turn, TurnQuery, entry_suffix, is_reader,
-    queue_directory,
+    EntryRole, KeyAge, Sharing, Turn, TurnQuery, entry_suffix, is_reader, queue_directory,
 };
 
 /// The maximum number of keys that the entry of a semaphore lists. With more, its caller asks for
@@ -138,8 +137,10 @@ impl EntryWrite<'_> {
         if has_reads {
             txn.success.extend_from_slice(self.reads);
         }
-        let command = encode_command(store, &Command::Txn(txn));
-        let command = command.map(|command| EncodedCommand { is_try: self.is_try, ..command });
+        let mut command = encode_command(store, txn);
+        if let Ok(encoded) = &mut command {
+            encoded.command.is_try = self.is_try;
+        }
         // The caller may hang before it has seen the response.
         let _cleanup = store.scope().fence().map(|outer| {
             let age = KeyAge::CreatedAfter(seen);

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::shared::NodeShared;
-use crate::api::{Store, changed_member, finish_guards};
+use crate::api::{Store, finish_guards};
 use crate::base::ids::NodeId;
 use crate::base::members::MemberState;
 use crate::base::sync::atomic::Ordering;
 use crate::base::time::{Instant, timeouts};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::command::MemberChanged;
 use crate::requests::{
     Backend, ControlRequest, ResponseValue, Submission, SubmitMode, control, write,
 };
@@ -73,7 +74,7 @@ impl NodeShared {
             let response = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
             response.unwrap_or_else(|| Err(late().with_unknown_outcome()))
         });
-        match result.and_then(ResponseValue::from_response).and_then(changed_member) {
+        match result.and_then(MemberChanged::from_response) {
             // This error means success: a member learns that it was removed only from a reply that
             // also halts it.
             Err(error) if error.is_removed() => Ok(()),

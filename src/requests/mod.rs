@@ -87,7 +87,7 @@ pub use self::request::read::{
 pub use self::request::wait::{ChangeWait, WaitRequest};
 pub use self::request::write::WriteRequest;
 pub use self::request::{
-    Request, Response, ResponseValue, TypedRequest, control, read, wait, write,
+    Request, Response, ResponseValue, TypedRequest, command, control, read, wait, write,
 };
 pub use self::slow_calls::{SlowCallLog, StageClock, StageMark, StageTimes, WaitStage};
 pub use self::timers::{Deadlines, Timers};

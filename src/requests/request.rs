@@ -3,6 +3,7 @@
 //! A backend takes them in one enum, [`Request`], and sends each result as a [`Response`]. The
 //! caller converts that back with [`ResponseValue`], which is the only check for a mismatch.
 
+pub mod command;
 pub mod control;
 pub mod read;
 mod response;
@@ -30,8 +31,11 @@ pub trait TypedRequest: Into<Request> {
     type Response: ResponseValue;
 
     /// Returns `value` as the response to this request.
-    fn respond(&self, value: Self::Response) -> Response {
-        value.into_response()
+    fn respond(&self, value: Self::Response) -> Response
+    where
+        Self::Response: Into<Response>,
+    {
+        value.into()
     }
 }
 

@@ -250,8 +250,7 @@ pub async fn drain(backend: Arc<dyn Backend>, successor: Option<NodeId>, timeout
 /// open.
 pub async fn leave(backend: Arc<dyn Backend>, timeout: Duration) -> Result<()> {
     end_sessions(&backend)?;
-    let response = Store::new(backend).start(write::Leave, timeout)?.await;
-    match response.and_then(crate::api::changed_member) {
+    match Store::new(backend).start(write::Leave, timeout)?.await {
         Err(error) if error.is_removed() => Ok(()),
         result => result.map(drop),
     }

@@ -37,8 +37,8 @@ use crate::api::encode::encode_command;
 use crate::base::sync::oneshot::{Receiver, RecvError};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::command::TypedCommand;
 use crate::requests::{Request, Response, ResponseValue, SubmitMode, TypedRequest};
-use crate::state_machine::{Command, CommandResponse};
 
 /// One kind of request: how it is submitted, and how the node's response is converted.
 pub(crate) trait Method: Unpin {
@@ -299,9 +299,7 @@ impl<M: Method> MethodCall<M> {
                 for fence in self.store.scope().fences() {
                     fence.check_response(&response)?;
                 }
-                let response = ResponseValue::from_response(response);
-                let response = response.map_err(|error| self.mark_unknown(error))?;
-                self.method.finish(&self.store, response)
+                self.method.finish(&self.store, ResponseValue::from_response(response)?)
             }
             Err(RecvError) => {
                 let error =
@@ -350,9 +348,9 @@ impl SubmitContext<'_> {
     }
 
     /// Submits a command.
-    pub(crate) fn write<M: Method<BackendResponse = CommandResponse>>(
+    pub(crate) fn write<M: Method>(
         &self,
-        command: &Command,
+        command: impl TypedCommand<Response = M::BackendResponse>,
     ) -> Result<Submitted<M>> {
         self.submit(encode_command(self.store, command)?)
     }

@@ -22,14 +22,14 @@ pub use self::lease_queries::TimeToLive;
 pub(super) use self::lease_queries::TimeToLiveMethod;
 pub(crate) use self::lease_queries::leases;
 use super::call::{Call, Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
-use super::kv::write_error;
 use super::response::{GrantResponse, Header, KeepAliveResponse, RevokeResponse};
 use crate::api::{Scope, Store};
 use crate::base::ids::{Index, LeaseId};
 use crate::error::{Error, Result};
+use crate::requests::command::{self, Granted, Renew, Renewed, Revoke, Revoked};
 use crate::requests::write;
+use crate::state_machine::Rejection;
 use crate::state_machine::lease::MAX_TTL_MS;
-use crate::state_machine::{Command, CommandResponse, Rejection};
 
 /// A request for a new lease, created by [`Store::grant`](crate::Store::grant).
 ///
@@ -97,24 +97,19 @@ impl Grant {
 }
 
 impl Method for GrantMethod {
-    type BackendResponse = CommandResponse;
+    type BackendResponse = Granted;
     type Response = GrantResponse;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let ttl = effective_ttl(self.ttl, context.store.backend_limits().min_ttl)?;
         let scope = context.store.scope().lease_scope();
-        context.write(&Command::Grant { lease: self.lease, ttl, scope, process: None })
+        context.write(command::Grant { lease: self.lease, ttl, scope, process: None })
     }
 
-    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<GrantResponse>> {
-        match response {
-            CommandResponse::Granted { lease, ttl, .. } => Ok(Steps::Done(GrantResponse {
-                header: Header::new(store, store.info().revision),
-                id: lease,
-                ttl: Duration::from_millis(ttl),
-            })),
-            other => Err(write_error("grant", other)),
-        }
+    fn finish(&mut self, store: &Store, granted: Granted) -> Result<Steps<GrantResponse>> {
+        let header = Header::new(store, store.info().revision);
+        let ttl = Duration::from_millis(granted.ttl);
+        Ok(Steps::Done(GrantResponse { header, id: granted.lease, ttl }))
     }
 }
 
@@ -122,13 +117,9 @@ impl Method for GrantMethod {
 pub(crate) fn revoke(store: &Store, lease: LeaseId) -> Call<RevokeResponse> {
     Call::new(store, async move |context| {
         let scope = context.store.scope().lease_scope();
-        let revocation = Command::Revoke { lease, granted_at: Index::default(), scope };
-        match context.write(&revocation).await? {
-            CommandResponse::Revoked { revision, .. } => {
-                Ok(RevokeResponse { header: Header::new(&context.store, revision) })
-            }
-            other => Err(write_error("revocation", other)),
-        }
+        let revocation = Revoke { lease, granted_at: Index::default(), scope };
+        let Revoked { revision } = context.write(revocation).await?;
+        Ok(RevokeResponse { header: Header::new(&context.store, revision) })
     })
 }
 
@@ -137,28 +128,23 @@ pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveRespons
     Call::new(store, async move |context| {
         let is_plain_handle =
             context.store.scope().with_fence(None).with_holder(None) == Scope::default();
-        let response = if is_plain_handle {
+        let Renewed(mut renewed) = if is_plain_handle {
             context.submit(write::KeepAlive { lease }).await?
         } else {
             // This handle is scoped or restricted, so its renewal needs a separate log entry. The
             // backend combines `KeepAlive` requests into one entry, and that entry is not checked
             // for scope or access.
-            context.write(&renew_command(&context.store, lease)).await?
+            context.write(renew_command(&context.store, lease)).await?
         };
-        match response {
-            CommandResponse::Renewed(mut renewed) => {
-                let terms = renewed.pop().flatten().ok_or(Rejection::LeaseNotFound(lease))?;
-                let header = Header::new(&context.store, context.store.info().revision);
-                Ok(KeepAliveResponse { header, ttl: Duration::from_millis(terms.ttl) })
-            }
-            other => Err(write_error("keep-alive", other)),
-        }
+        let terms = renewed.pop().flatten().ok_or(Rejection::LeaseNotFound(lease))?;
+        let header = Header::new(&context.store, context.store.info().revision);
+        Ok(KeepAliveResponse { header, ttl: Duration::from_millis(terms.ttl) })
     })
 }
 
 /// Returns a command that renews `lease` for its full TTL, if the lease is in the handle's scope.
-pub(crate) fn renew_command(store: &Store, lease: LeaseId) -> Command {
-    Command::Renew { leases: vec![(lease, Index::default())], scope: store.scope().lease_scope() }
+pub(crate) fn renew_command(store: &Store, lease: LeaseId) -> Renew {
+    Renew { leases: vec![(lease, Index::default())], scope: store.scope().lease_scope() }
 }
 
 /// Returns a TTL in milliseconds, rounded up and raised to the minimum. Fails if it is too long.

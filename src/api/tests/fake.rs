@@ -390,7 +390,7 @@ impl FakeNodeState {
                 | WriteRequest::Compact(write::Compact { command }) => {
                     Response::Applied(self.apply(command.payload))
                 }
-                WriteRequest::KeepAlive(request) => request.respond(self.renew(request.lease)),
+                WriteRequest::KeepAlive(request) => Response::Applied(self.renew(request.lease)),
                 WriteRequest::OpenLease(open) => Response::Opened(self.open_lease(*open.opening)),
                 WriteRequest::Leave(_) => panic!("a fake node has no members"),
             },

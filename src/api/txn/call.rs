@@ -8,15 +8,15 @@ use super::{TxnOp, TxnResponse};
 use crate::api::Store;
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::encode::encode_attempt;
-use crate::api::kv::write_error;
 use crate::api::read_query::Read;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValues, STEP_KEYS};
 use crate::requests::Freshness;
+use crate::requests::command::{self, TypedCommand};
+use crate::state_machine::Attempt;
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
-use crate::state_machine::{Attempt, Command, CommandResponse};
 
 /// A transaction and its options. After the transaction is submitted, this also holds its request.
 pub(crate) struct TxnCall {
@@ -182,29 +182,21 @@ impl TxnConverter {
 }
 
 impl Method for TxnMethod {
-    type BackendResponse = CommandResponse;
+    type BackendResponse = command::Txn;
     type Response = TxnCommandResponse;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let txn = mem::replace(&mut self.txn, Ok(TxnCommand::default()))?;
         self.deadline = context.deadline();
-        let command = encode_attempt(context.store, &Command::Txn(txn), self.attempt)?;
-        context.submit(command)
+        context.submit(txn.encode_with(|txn| encode_attempt(context.store, txn, self.attempt))?)
     }
 
     fn finish(
         &mut self,
         store: &Store,
-        response: CommandResponse,
+        response: command::Txn,
     ) -> Result<Steps<TxnCommandResponse>> {
-        complete_reads(store, txn_response(response)?, self.deadline)
-    }
-}
-
-pub(in crate::api) fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
-    match response {
-        CommandResponse::Txn(response) => Ok(response),
-        other => Err(write_error("transaction", other)),
+        complete_reads(store, response.0, self.deadline)
     }
 }
 

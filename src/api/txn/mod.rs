@@ -16,7 +16,7 @@ mod tests;
 use std::time::Duration;
 
 pub(crate) use self::call::complete_reads;
-pub(super) use self::call::{TxnCall, TxnConverter, TxnRequest, txn_response};
+pub(super) use self::call::{TxnCall, TxnConverter, TxnRequest};
 pub use self::compare::{Compare, IntoOperand, Operand};
 pub use self::grant_reads::LockRead;
 pub(crate) use self::grant_reads::{GrantReads, TakeResponse};

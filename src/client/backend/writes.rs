@@ -298,7 +298,7 @@ impl ClientWrites {
             Response::Turn(Turn::Waiting) => {
                 Err(Error::new(ErrorKind::Conflict, "cannot enter the queue").because(QueueBusy))
             }
-            _ => CommandResponse::from_response(response).map_err(Error::with_unknown_outcome),
+            _ => CommandResponse::from_response(response),
         });
         match result {
             Ok(CommandResponse::Rejected(Rejection::OriginUnknown)) => {

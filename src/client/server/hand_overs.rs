@@ -15,7 +15,7 @@ use crate::api::retry::pause;
 use crate::base::ids::LeaseId;
 use crate::base::time::timeouts;
 use crate::error::Result;
-use crate::requests::{Response, ResponseValue, wait};
+use crate::requests::{Response, wait};
 use crate::state_machine::queue::{ClaimCommand, SlotOffer, SlotsRecord, slots_key};
 use crate::state_machine::{Command, EncodedCommand};
 
@@ -49,7 +49,7 @@ impl ServedClient {
         {
             handed.shorten(after);
         }
-        self.finish(Steps::Done(handed.into_response()), None).await
+        self.finish(Steps::Done(handed.into()), None).await
     }
 
     fn add_worker(&self, queue: &[u8], lease: LeaseId) {

@@ -8,7 +8,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, RevisionPin};
 use crate::requests::{
     ChangeWait, ChunkPage, ChunkQuery, HashResult, KeyHash, Lookup, MAX_NAMED_LEASES,
-    MAX_RESPONSE_BYTES, Request, Response, ResponseValue, read, wait,
+    MAX_RESPONSE_BYTES, Request, Response, read, wait,
 };
 use crate::requests::{LeaseInfo, LeaseState};
 use crate::state_machine::queue::check_directory;
@@ -122,11 +122,11 @@ impl ServedClient {
     /// Runs a lookup that copies a part of the state.
     ///
     /// The future of these rare lookups is boxed. It would otherwise enlarge that of every read.
-    fn inspect<T: ResponseValue>(
+    fn inspect<T: Into<Response>>(
         &self,
         lookup: impl Future<Output = Result<T>>,
     ) -> impl Future<Output = Result<Response>> {
-        Box::pin(async move { self.scan_lock.run(lookup).await.map(T::into_response) })
+        Box::pin(async move { self.scan_lock.run(lookup).await.map(T::into) })
     }
 
     fn check_wait_queue(&self, query: &TurnQuery) -> Result<()> {

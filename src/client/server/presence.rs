@@ -16,7 +16,7 @@ use crate::api::Store;
 use crate::api::call::PendingResponse;
 use crate::base::time::{Instant, timeouts, whole_millis};
 use crate::client::frame::LinkIdentity;
-use crate::requests::wait;
+use crate::requests::{WriteRequest, wait};
 use crate::state_machine::{Command, CommandResponse, EncodedCommand, LeaseProcess};
 
 /// What one link has reported about its client.
@@ -90,7 +90,7 @@ impl LinkPresence {
 
     fn submit(&self, command: &Command) -> Option<PendingResponse<CommandResponse>> {
         let timeout = self.store.backend_limits().request_timeout;
-        self.store.start(EncodedCommand::new(command), timeout).ok()
+        self.store.start(WriteRequest::Command(EncodedCommand::new(command)), timeout).ok()
     }
 }
 

@@ -19,7 +19,9 @@ use crate::base::sync::atomic::Ordering;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::RESERVED_MARKER;
-use crate::requests::{HolderId, LocalData, Lookup, Response, read, response_lost, write};
+use crate::requests::{
+    HolderId, LocalData, Lookup, Response, WriteRequest, read, response_lost, write,
+};
 use crate::state_machine::txn::OpCommand;
 use crate::state_machine::{
     ChosenOrigin, ClientStamp, Command, CommandResponse, EncodedCommand, EntryRole, GrantingClient,
@@ -48,7 +50,8 @@ impl ServedClient {
             None => Command::OpenOrigin { name },
         });
         // Like a write, this call yields once, so the write that follows it shares its commit.
-        let mut call = PlainCall::plain(&self.server.store, command).sharing_next_commit();
+        let mut call = PlainCall::plain(&self.server.store, WriteRequest::Command(command))
+            .sharing_next_commit();
         call.set_timeout(self.store.backend_limits().retry_timeout());
         check_proposer(poll_fn(|context| call.poll(context)).await?)
     }
@@ -118,11 +121,15 @@ impl ServedClient {
         let for_holder = holder.map(|holder| self.store.for_holder(holder));
         let store = for_holder.as_ref().unwrap_or(&self.store);
         let (mut call, timeout) = if is_physical && matches!(command, Command::Compact { .. }) {
-            (PlainCall::plain(store, write::Compact { command: encoded }), timeout)
+            (
+                PlainCall::plain(store, WriteRequest::Compact(write::Compact { command: encoded })),
+                timeout,
+            )
         } else {
             // Cap the timeout, because the request keeps running in the node even if the link ends.
             // If the client's deadline is later, the client resends the request.
-            (PlainCall::plain(store, encoded), timeout.min(store.backend_limits().retry_timeout()))
+            let timeout = timeout.min(store.backend_limits().retry_timeout());
+            (PlainCall::plain(store, WriteRequest::Command(encoded)), timeout)
         };
         call.set_timeout(timeout);
         Ok(PendingRelay { call, command, fences, max_keys, owns_all_leases })

@@ -15,14 +15,14 @@ use super::job::{ClaimOwner, HeldClaim, Job};
 use super::{Queue, metadata, millis};
 use crate::api::call::{CallContext, PlainCall, faulty_response, on_response};
 use crate::api::encode::encode_command;
-use crate::api::kv::write_error;
 use crate::api::{SessionRef, Store, map_missing_lease};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::error::{Result, WriteOutcome};
+use crate::requests::command::Claimed;
 use crate::requests::{ResponseValue, wait};
+use crate::state_machine::Command;
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck, SlotOffer};
-use crate::state_machine::{Command, CommandResponse};
 
 /// Claims the jobs of one queue, and attaches each claim to a session's lease.
 pub(super) struct Consumer {
@@ -127,12 +127,10 @@ impl Consumer {
         let result = pending.complete(&self.context).await;
         let elapsed = store.now().since(sent_at);
         match &result {
-            Ok(CommandResponse::Claimed(claimed)) => {
-                self.batch_limit.lock().on_batch(claimed.job_bytes(), elapsed);
-            }
-            _ => self.batch_limit.lock().on_failure(),
+            Ok(Claimed(claimed)) => self.batch_limit.lock().on_batch(claimed.job_bytes(), elapsed),
+            Err(_) => self.batch_limit.lock().on_failure(),
         }
-        let batch = self.receive(result?, max_jobs)?;
+        let batch = self.receive(result.map_err(map_missing_lease)?, max_jobs)?;
         pending.unclaim = None;
         Ok(batch)
     }
@@ -182,10 +180,7 @@ impl Consumer {
         Ok(ClaimCommand { tag: store.unique_tag(), max_jobs, ..self.template.clone() })
     }
 
-    fn receive(&self, response: CommandResponse, max_jobs: usize) -> Result<ReceivedBatch> {
-        let CommandResponse::Claimed(response) = response else {
-            return Err(map_missing_lease(write_error("claim", response)));
-        };
+    fn receive(&self, Claimed(response): Claimed, max_jobs: usize) -> Result<ReceivedBatch> {
         let ClaimResponse { acks, jobs: claimed_jobs, ready } = *response;
         if claimed_jobs.len() > max_jobs {
             return Err(faulty_response("more jobs than the claim has asked for"));
@@ -231,7 +226,7 @@ impl ReceivedJob {
 /// The write that claims jobs. Dropping this value releases them, unless the caller has cleared
 /// `unclaim`.
 struct PendingClaim {
-    call: PlainCall<CommandResponse>,
+    call: PlainCall<Claimed>,
     /// The command that releases the claim, or `None` if there is no claim to release.
     unclaim: Option<Command>,
     /// Whether the response has arrived, and contains a job.
@@ -241,11 +236,11 @@ struct PendingClaim {
 impl PendingClaim {
     fn new(store: &Store, command: ClaimCommand) -> Result<Self> {
         let unclaim = (command.max_jobs > 0).then(|| Command::Job(command.unclaim()));
-        let call = PlainCall::plain(store, encode_command(store, &Command::Claim(command))?);
+        let call = PlainCall::plain(store, encode_command(store, command)?);
         Ok(Self { call, unclaim, has_claimed: false })
     }
 
-    async fn complete(&mut self, context: &CallContext) -> Result<CommandResponse> {
+    async fn complete(&mut self, context: &CallContext) -> Result<Claimed> {
         let result = self.call.complete(context).await;
         self.has_claimed = has_claimed(&result);
         if !self.has_claimed
@@ -267,24 +262,24 @@ impl Drop for PendingClaim {
             on_response(self.call.store(), receiver, move |result| {
                 // A backend that has ended no longer renews the lease, so the claim expires.
                 let Ok(result) = result else { return };
-                release(&store, unclaim, &result.and_then(CommandResponse::from_response));
+                release(&store, unclaim, &result.and_then(Claimed::from_response));
             });
         }
     }
 }
 
-fn has_claimed(result: &Result<CommandResponse>) -> bool {
-    matches!(result, Ok(CommandResponse::Claimed(claimed)) if !claimed.jobs.is_empty())
+fn has_claimed(result: &Result<Claimed>) -> bool {
+    matches!(result, Ok(Claimed(claimed)) if !claimed.jobs.is_empty())
 }
 
 /// Releases the claim that a write has made, or may still make.
-fn release(store: &Store, unclaim: Command, result: &Result<CommandResponse>) {
+fn release(store: &Store, unclaim: Command, result: &Result<Claimed>) {
     match result {
         _ if has_claimed(result) => store.write_in_background(unclaim),
-        Ok(CommandResponse::Claimed(_)) => {}
+        Ok(_) => {}
         Err(error) if error.outcome() == WriteOutcome::NotApplied => {}
         // The claim may still be applied, so submit the release only after the claim can no longer
         // take effect.
-        _ => store.write_after_pending(unclaim),
+        Err(_) => store.write_after_pending(unclaim),
     }
 }

@@ -8,17 +8,16 @@ use bytes::Bytes;
 use super::metadata::{self, JobMetadata};
 use super::{JobTemplate, Queue, millis, short_millis, ttl_millis};
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
-use crate::api::kv::write_error;
 use crate::api::txn::check_handle;
 use crate::api::{EnqueueResponse, IntoBytes, Op, Store, Transaction};
 use crate::base::wall_clock::wall_time;
 use crate::error::{Error, Result};
+use crate::requests::command;
 use crate::state_machine::queue::{
     JobChange, JobCommand, KeyCondition, KeyTerms, NewJob, SCHEDULED_PREFIX,
 };
 use crate::state_machine::reserved::ReservedKey;
 use crate::state_machine::txn::OpCommand;
-use crate::state_machine::{Command, CommandResponse};
 
 const DEFAULT_ID_WINDOW: Duration = Duration::from_secs(300);
 
@@ -407,23 +406,16 @@ impl EnqueueMethod {
 }
 
 impl Method for EnqueueMethod {
-    type BackendResponse = CommandResponse;
+    type BackendResponse = command::Job;
     type Response = EnqueueResponse;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        context.write(&Command::Job(self.command()?))
+        context.write(self.command()?)
     }
 
-    fn finish(
-        &mut self,
-        store: &Store,
-        response: CommandResponse,
-    ) -> Result<Steps<EnqueueResponse>> {
-        let CommandResponse::Job(response) = response else {
-            return Err(write_error("enqueue", response));
-        };
+    fn finish(&mut self, store: &Store, response: command::Job) -> Result<Steps<EnqueueResponse>> {
         let id = self.id.as_deref().unwrap_or_default();
-        Ok(Steps::Done(EnqueueResponse::new(store, id, response)))
+        Ok(Steps::Done(EnqueueResponse::new(store, id, response.0)))
     }
 }
 

@@ -54,7 +54,6 @@ pub(super) use self::template::JobTemplate;
 pub use self::worker::WorkerOptions;
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};
-use crate::api::kv::write_error;
 #[cfg(feature = "serde")]
 use crate::api::typed::{Codec, TypedStore, decode_value, encode};
 use crate::error::{Error, Result, WriteOutcome};
@@ -63,7 +62,6 @@ pub(super) use crate::state_machine::queue::{
     KeyCondition, KeyTerms, OrderingKeyBusy, SCHEDULED_PREFIX,
 };
 use crate::state_machine::reserved::ReservedKind;
-use crate::state_machine::{Command, CommandResponse};
 
 /// The most writes that clear a queue together. They delete about 4,000 jobs, and any other write
 /// that follows them in the log waits for that.
@@ -295,10 +293,7 @@ impl<T: ?Sized> Queue<T> {
 
 /// Proposes a change. Returns whether it has changed anything.
 async fn change_jobs(context: &CallContext, queue: Bytes, change: JobChange) -> Result<bool> {
-    match context.write(&Command::Job(JobCommand { queue, change })).await? {
-        CommandResponse::Job(response) => Ok(response.has_changed()),
-        other => Err(write_error("change of a job", other)),
-    }
+    Ok(context.write(JobCommand { queue, change }).await?.0.has_changed())
 }
 
 /// Waits for all writes, also after an error, because a late one could delete newer jobs.

@@ -378,7 +378,7 @@ fn too_many_pending_deletions_reject_new_claims() {
     enqueue(&queue, "a");
     for tag in 0..crate::requests::MAX_PENDING_DELETIONS.try_into().unwrap() {
         let change = JobChange::Unclaim { lease: session.lease(), tag };
-        queue.store.write_after_pending(Command::Job(JobCommand { queue: Bytes::new(), change }));
+        queue.store.write_after_pending(JobCommand { queue: Bytes::new(), change }.into());
     }
     assert_eq!(queue.claim().session(&session).wait().unwrap_err().kind(), ErrorKind::Overloaded);
 }

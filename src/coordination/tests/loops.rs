@@ -19,7 +19,7 @@ use crate::base::codec::{ByteReader, Encode};
 use crate::base::time::Instant;
 use crate::coordination::{GroupValue, HolderOptions, Observed, OnFailure, RoleHandle, RoleLoop};
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, Scheduler};
+use crate::requests::{Backend, Scheduler, WriteRequest};
 use crate::{KeyRange, Store};
 
 /// The kinds that end a loop, by name.
@@ -534,7 +534,7 @@ fn a_delayed_write_does_not_replace_the_latest_value_of_a_member() {
         let held = node.take_held();
         let command = held[0].request.command().unwrap();
         let command = command.clone();
-        let commit = || drop(store.start(command.clone(), PAUSE).unwrap());
+        let commit = || drop(store.start(WriteRequest::Command(command.clone()), PAUSE).unwrap());
         node.hold(held);
         node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
         node.respond();

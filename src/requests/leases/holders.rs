@@ -12,6 +12,7 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::command::Revoke;
 use crate::state_machine::txn::TxnCommand;
 use crate::state_machine::{Command, EncodedCommand, KeyAge, Restriction};
 
@@ -52,8 +53,8 @@ pub struct ManagedLeaseId {
 
 impl ManagedLeaseId {
     /// Returns a command that revokes this lease, but no later lease with the same ID.
-    pub fn revocation(&self) -> Command {
-        Command::Revoke { lease: self.lease, granted_at: self.grant_index, scope: Bytes::new() }
+    pub fn revocation(&self) -> Revoke {
+        Revoke { lease: self.lease, granted_at: self.grant_index, scope: Bytes::new() }
     }
 }
 

@@ -289,7 +289,7 @@ impl ManagedLease {
 
     /// Makes the agent revoke an [ended](ManagedLease::end) lease, and retry until that commits.
     pub fn revoke_later(&self) {
-        let command = self.id.revocation();
+        let command = self.id.revocation().into();
         self.holders.delete_later(PendingDeletion::new(command, true));
     }
 }

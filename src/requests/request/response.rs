@@ -14,7 +14,7 @@ use crate::state_machine::queue::HandedJobs;
 use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{CommandResponse, Turn};
 
-/// The response to any request. It has a variant for each [`ResponseValue`].
+/// The response to any request. The caller converts it to a [`ResponseValue`].
 #[derive(Debug)]
 pub enum Response {
     /// The request has failed. `into_result` turns this into the `Err` that the caller sees.
@@ -40,9 +40,8 @@ pub enum Response {
 
 /// The type of the response to a [`TypedRequest`](super::TypedRequest).
 pub trait ResponseValue: Sized + Unpin {
-    fn into_response(self) -> Response;
-
-    /// Fails if `response` has another type, which only a faulty member can cause.
+    /// Fails if `response` has another type, which only a faulty member can cause, or if it is the
+    /// rejection of a [command](super::command).
     fn from_response(response: Response) -> Result<Self>;
 }
 
@@ -53,14 +52,16 @@ fn mismatch() -> Error {
 /// Pairs each type with its variant. Each pair of forms is both a pattern and an expression.
 macro_rules! response_values {
     ($($type:ty: $(($($value:tt)+) = ($($response:tt)+)),+;)+) => {$(
-        impl ResponseValue for $type {
+        impl From<$type> for Response {
             #[inline]
-            fn into_response(self) -> Response {
-                match self {
-                    $($($value)+ => Response::$($response)+,)+
+            fn from(value: $type) -> Self {
+                match value {
+                    $($($value)+ => Self::$($response)+,)+
                 }
             }
+        }
 
+        impl ResponseValue for $type {
             #[inline]
             fn from_response(response: Response) -> Result<Self> {
                 match response {
@@ -74,8 +75,6 @@ macro_rules! response_values {
 
 response_values! {
     (): (()) = (Done);
-    CommandResponse: (response) = (Applied(response));
-    LeaseOpened: (opened) = (Opened(opened));
     Box<MemberList>: (members) = (Members(members));
     Vec<KeyValue>: (kvs) = (Values(kvs));
     LeaseState: (state) = (Lease(state));
@@ -93,10 +92,6 @@ response_values! {
 }
 
 impl ResponseValue for Response {
-    fn into_response(self) -> Response {
-        self
-    }
-
     fn from_response(response: Response) -> Result<Self> {
         Ok(response)
     }

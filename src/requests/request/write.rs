@@ -1,8 +1,9 @@
 //! The requests that add an entry to the log.
 
+use super::command::{Compacted, MemberChanged, Renewed};
 use super::{Request, TypedRequest, requests};
 use crate::base::ids::LeaseId;
-use crate::requests::{LeaseOpened, LeaseOpening};
+use crate::requests::{LeaseOpening, UnclaimedLease};
 use crate::state_machine::{CommandResponse, EncodedCommand};
 
 requests! {
@@ -10,14 +11,14 @@ requests! {
     enum WriteRequest derives (Debug) => Request::Write;
 
     /// A compaction. The response is sent when the member has freed the compacted versions.
-    Compact { command: EncodedCommand } -> CommandResponse;
+    Compact { command: EncodedCommand } -> Compacted;
     /// Renews a lease, which then has its full TTL again.
-    KeepAlive { lease: LeaseId } -> CommandResponse;
+    KeepAlive { lease: LeaseId } -> Renewed;
     /// Grants a lease or adopts an existing one. The lease is then renewed until its holder
     /// releases it.
-    OpenLease { opening: Box<LeaseOpening> } -> LeaseOpened;
+    OpenLease { opening: Box<LeaseOpening> } -> UnclaimedLease;
     /// Removes the member of a closing node from its cluster. Only a node accepts it.
-    Leave -> CommandResponse;
+    Leave -> MemberChanged;
     .. Command(EncodedCommand)
 }
 
@@ -27,7 +28,8 @@ impl From<EncodedCommand> for Request {
     }
 }
 
-impl TypedRequest for EncodedCommand {
+/// For a member that relays the write of a client, and passes any response on.
+impl TypedRequest for WriteRequest {
     type Response = CommandResponse;
 }
 

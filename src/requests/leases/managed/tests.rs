@@ -60,7 +60,7 @@ fn the_node_learns_of_released_and_unclaimed_leases() {
     drop(UnclaimedLease::new(Arc::clone(&taken), LeaseSource::Granted));
     assert!(taken.has_ended(at(300)));
     assert_eq!(holders.take_releases(), [id]);
-    assert_eq!(holders.take_deletions()[0].command, id.revocation());
+    assert_eq!(holders.take_deletions()[0].command, id.revocation().into());
     let (lease, holders) = self::managed_lease();
     drop(UnclaimedLease::new(Arc::new(lease), LeaseSource::Adopted));
     assert_eq!(holders.take_releases(), [id]);

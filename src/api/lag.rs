@@ -27,22 +27,8 @@ use crate::requests::read;
 
 /// Waits until the backend is fast enough to enter a wait queue within the timeout of the call.
 ///
-/// `permits` is the number of holders that the queue in `directory` allows. It is `None` if such
-/// entries never wait for each other.
-pub(crate) async fn wait_while_lagging(
-    context: &CallContext,
-    directory: &Bytes,
-    permits: Option<usize>,
-) -> Result<()> {
-    loop {
-        match check_not_lagging(context, directory, permits).await {
-            Err(error) if error.kind() == ErrorKind::Timeout => {}
-            result => return result,
-        }
-    }
-}
-
-/// Like [`wait_while_lagging`], but fails after the timeout of one request.
+/// Fails after the timeout of one request. `permits` is the number of holders that the queue in
+/// `directory` allows. It is `None` if such entries never wait for each other.
 pub(crate) async fn check_not_lagging(
     context: &CallContext,
     directory: &Bytes,

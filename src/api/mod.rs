@@ -88,7 +88,7 @@ pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{EndCause, Fence, KeyDeparture, run_fenced};
 use kv::DeleteMethod;
 pub use kv::{Delete, ExpiringPut, Put};
-pub(crate) use lag::{check_not_lagging, wait_while_lagging};
+pub(crate) use lag::check_not_lagging;
 pub(crate) use leaderships::{is_leader, register_leadership};
 pub use lease::{Grant, TimeToLive};
 use lease::{GrantMethod, TimeToLiveMethod};
@@ -115,7 +115,7 @@ pub(crate) use stop::{StopCause, StopSignal, StopSource, run_unless};
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction, TransactionRange};
 pub(crate) use turns::{
-    CreatedEntry, EntryWrite, check_not_own_lock, member_checks_tries, read_turn, turn_query,
+    CreatedEntry, EntryOptions, check_not_own_lock, member_checks_tries, read_turn, turn_query,
     wait_for_own_releases, wait_for_turn,
 };
 pub use txn::LockRead;

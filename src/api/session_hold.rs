@@ -148,9 +148,9 @@ async fn open_shared(
     opened.map(drop)
 }
 
-impl From<&Session> for SessionHold {
-    fn from(session: &Session) -> Self {
-        Self::of(session.session_ref().clone(), HoldKind::Handle)
+impl From<&SessionRef> for SessionHold {
+    fn from(session_ref: &SessionRef) -> Self {
+        Self::of(session_ref.clone(), HoldKind::Handle)
     }
 }
 

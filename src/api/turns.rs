@@ -1,5 +1,6 @@
 //! Creates an entry in a wait queue, and asks the member for its turn (`requests/turns.rs`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use super::cleanup::{KeyDeletion, TrackedTxn};
 use super::encode::encode_command;
 use super::lag::is_slow;
 use super::retry::pause;
-use super::{ReservedKey, Store};
+use super::{Fence, GrantReads, ReservedKey, Store};
 use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
@@ -30,23 +31,24 @@ const MAX_LISTED_KEYS: usize = 16;
 /// The pause after a member had no room for the request of a waiter.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(100);
 
-/// The write that creates an entry. Its keys lack the prefix of the handle.
-pub(crate) struct EntryWrite<'a> {
-    pub(crate) key: &'a Bytes,
-    pub(crate) value: &'a Bytes,
-    /// Another key that must not exist.
-    pub(crate) require_absent: Option<&'a Bytes>,
-    /// The key and the token of an entry that must exist, and that the write deletes.
-    pub(crate) replaces: Option<(&'a Bytes, Revision)>,
-    /// Whether the write also examines the queue, which can save asking for the turn.
-    pub(crate) counts_entries: bool,
-    /// Reads whose results count if the entry is a holder immediately.
-    pub(crate) reads: &'a [OpCommand],
+/// The content and the conditions of a new entry. Its keys lack the prefix of the handle.
+#[derive(Default)]
+pub(crate) struct EntryOptions {
+    pub(crate) value: Bytes,
+    /// The last part of the key's name.
+    pub(crate) suffix: String,
+    /// Another key that must not exist. If it exists, entering fails with `Conflict`.
+    pub(crate) require_absent: Option<Bytes>,
+    /// An older entry that the write deletes. If its key is gone, no entry is created.
+    pub(crate) replaces: Option<Arc<Fence>>,
+    /// The reads that the caller needs at the grant. They count if the entry is a holder
+    /// immediately.
+    pub(crate) reads: Option<Box<GrantReads>>,
     /// Whether the caller would leave again instead of waiting: see [`member_checks_tries`].
     pub(crate) is_try: bool,
 }
 
-/// An entry that an [`EntryWrite`] has created.
+/// An entry that [`EntryOptions::write`] has created.
 pub(crate) struct CreatedEntry {
     pub(crate) token: Revision,
     /// Whether the write has found that the entry is a holder.
@@ -108,21 +110,26 @@ impl HolderTest {
     }
 }
 
-impl EntryWrite<'_> {
-    /// Runs the write. Returns `None` if one of its conditions did not hold.
+impl EntryOptions {
+    /// Creates the entry. Returns `None` if one of the conditions did not hold.
     ///
-    /// If the write fails or is dropped, any key that it has created is deleted in the background.
-    pub(crate) async fn run(
-        self,
+    /// If the write `counts_entries`, it also examines the queue, which can save asking for the
+    /// turn. If it fails or is dropped, any key that it has created is deleted in the background.
+    pub(crate) async fn write(
+        &self,
         store: &Store,
+        key: &Bytes,
         lease: LeaseId,
+        counts_entries: bool,
         context: &CallContext,
     ) -> Result<Option<CreatedEntry>> {
-        let key = store.scope().full_key(self.key.clone())?;
+        store.check_open()?;
+        store.check_pending_deletions()?;
+        let key = store.scope().full_key(key.clone())?;
         let seen = store.info().revision;
         let mut txn = self.to_txn(store, &key, lease)?;
         let writes = txn.success.len();
-        let mut test = self.counts_entries.then(|| HolderTest::of(&key));
+        let mut test = counts_entries.then(|| HolderTest::of(&key));
         let max_ops = store.backend_limits().max_txn_ops;
         if let Some(test) = test {
             test.add_reads(&key, readable_queue(store, &key)?, &mut txn.success);
@@ -131,11 +138,12 @@ impl EntryWrite<'_> {
             txn.success.truncate(writes);
             test = None;
         }
+        let reads = self.reads.as_ref().map_or(&[][..], |reads| reads.ops());
         let reads_start = txn.success.len();
         let has_reads =
-            test.is_some() && (1..=max_ops.saturating_sub(reads_start)).contains(&self.reads.len());
+            test.is_some() && (1..=max_ops.saturating_sub(reads_start)).contains(&reads.len());
         if has_reads {
-            txn.success.extend_from_slice(self.reads);
+            txn.success.extend_from_slice(reads);
         }
         let mut command = encode_command(store, txn);
         if let Ok(encoded) = &mut command {
@@ -185,19 +193,20 @@ impl EntryWrite<'_> {
         let mut success = Vec::with_capacity(2);
         success.push(OpCommand::Put(PutCommand { lease, ..put }));
 
-        if let Some(key) = self.require_absent {
+        if let Some(key) = &self.require_absent {
             compares.push(equals(range_of(key)?, CompareTarget::Version(0)));
         }
-        if let Some((key, token)) = self.replaces {
-            compares.push(equals(range_of(key)?, CompareTarget::CreateRevision(token)));
-            success.push(OpCommand::Delete(DeleteCommand { range: range_of(key)?, prev: false }));
+        if let Some(old) = &self.replaces {
+            let range = range_of(&old.key)?;
+            compares.push(equals(range.clone(), CompareTarget::CreateRevision(old.token())));
+            success.push(OpCommand::Delete(DeleteCommand { range, prev: false }));
         }
         Ok(TxnCommand { compares, success, failure: Vec::new() })
     }
 }
 
-/// Returns whether a [try](EntryWrite::is_try) that would wait costs no write. The caller then need
-/// not ask its member first.
+/// Returns whether a [try](EntryOptions::is_try) that would wait costs no write. The caller then
+/// need not ask its member first.
 pub(crate) fn member_checks_tries(store: &Store) -> bool {
     let info = store.info();
     info.client.is_some() && info.format >= Format::SECOND && !is_slow(store)

@@ -1,20 +1,18 @@
 //! `Acquire`, the request that enters a wait queue and returns a guard.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use super::call_session::{CallSession, SessionKind, SessionOptions, repeat_after_timeout};
 use super::guard::LockGuard;
-use super::session_source::{SessionKind, SessionOptions, SessionSource, repeat_after_timeout};
-use super::wait_queue::{ContenderQuery, Entered, LockRule};
+use super::wait_queue::{ContenderQuery, Entered, EntryRequest};
 use crate::api::call::{Call, CallContext, LazyCall, REMOVE_TIMEOUT, impl_call};
 use crate::api::{
-    GrantReads, LockRead, Op, Session, SessionRef, TakeResponse, TxnCommandResponse, TxnResponse,
+    GrantReads, LockRead, Op, OpResponse, QueueBusy, Session, TakeResponse, TxnCommandResponse,
 };
 use crate::base::lock_record::LockEvent;
-use crate::base::time::Instant;
 use crate::error::Result;
 
 /// A request for a lock, a permit, a leadership or a place in a double barrier.
@@ -87,122 +85,55 @@ impl_call!(Acquire<R> -> R);
 struct AcquireRequest {
     session: SessionOptions,
     /// The lock or the semaphore. `None` for other guards, whose requests carry no reads.
-    lock: Option<(Result<LockRule>, ContenderQuery)>,
+    lock: Option<(Result<EntryRequest>, ContenderQuery)>,
+    is_try: bool,
 }
 
-/// The reads of a request, or `()` if it has none.
-trait Reads: Send + 'static {
-    /// A guard, and the results of any reads.
-    type Granted: Send + 'static;
-    type Checked: Send + Sync;
-
-    /// Checks the reads, and lets the entries of `rule` carry them.
-    fn check(self, rule: LockRule) -> Result<(LockRule, Self::Checked)>;
-
-    fn complete(
-        checked: &Self::Checked,
-        holder: Entered,
-        context: &CallContext,
-    ) -> impl Future<Output = Result<Self::Granted>> + Send;
-}
-
-impl Reads for () {
-    type Granted = LockGuard;
-    type Checked = ();
-
-    fn check(self, rule: LockRule) -> Result<(LockRule, ())> {
-        Ok((rule, ()))
-    }
-
-    fn complete(
-        (): &(),
-        holder: Entered,
-        _: &CallContext,
-    ) -> impl Future<Output = Result<LockGuard>> {
-        std::future::ready(Ok(holder.guard))
-    }
-}
-
-struct SplitReads<T> {
-    ops: Vec<Op>,
-    take: TakeResponse<T>,
-}
-
-impl<T> SplitReads<T> {
-    fn new(reads: impl LockRead<Response = T>) -> Self {
-        let mut ops = Vec::new();
-        let take = reads.split(&mut ops);
-        Self { ops, take }
-    }
-}
-
-impl<T: Send + 'static> Reads for SplitReads<T> {
-    type Granted = (LockGuard, T);
-    type Checked = (Arc<GrantReads>, TakeResponse<T>);
-
-    fn check(self, rule: LockRule) -> Result<(LockRule, Self::Checked)> {
-        let reads = Arc::new(GrantReads::new(&rule.entry.queue.store, self.ops)?);
-        Ok((rule.with_reads(Arc::clone(&reads)), (reads, self.take)))
-    }
-
-    async fn complete(
-        (reads, take): &Self::Checked,
-        Entered { guard, reads: carried, .. }: Entered,
-        context: &CallContext,
-    ) -> Result<Self::Granted> {
-        let response = read_at_grant(reads, &guard, carried, context).await;
-        match response.and_then(|response| take(&mut response.responses.into_iter())) {
-            Ok(results) => Ok((guard, results)),
-            Err(error) => {
-                // If this fails, the node deletes the entry in the background.
-                let _ = Box::pin(guard.leave(context)).await;
-                Err(error.without_effect())
-            }
-        }
-    }
-}
-
-/// Returns the results that the entry has `carried`, or runs the reads now.
-fn read_at_grant<'a>(
-    reads: &'a GrantReads,
-    guard: &'a LockGuard,
-    carried: Option<TxnCommandResponse>,
-    context: &'a CallContext,
-) -> BoxFuture<'a, Result<TxnResponse>> {
-    // The box keeps the code out of the host's crate.
-    Box::pin(async move {
-        // Carried reads can fail because of a compaction, which later ones survive.
-        if let Some(carried) = carried
-            && let Ok(response) = reads.convert(carried).await
-        {
-            return Ok(response);
-        }
-        let response = repeat_after_timeout(|| reads.run(guard.entry(), context)).await?;
-        if !response.succeeded() {
-            guard.entry().mark_gone();
-            return Err(guard.entry().lost_error());
-        }
-        Ok(response)
-    })
-}
+/// Converts a guard and the results of its reads to the output of a request.
+type Finish<T, R> = fn(Result<(LockGuard, T)>) -> Result<R>;
 
 impl AcquireRequest {
-    /// Creates the call that waits for its turn.
-    fn waiting<R: Reads>(self, reads: R) -> Call<R::Granted> {
-        let Self { session, lock } = self;
-        let (rule, contenders) = lock.expect("only the request for a lock makes this call");
+    /// Creates the call that acquires the lock, and runs `reads` at the grant.
+    fn into_call<T: Send + 'static, R: 'static>(
+        self,
+        reads: Vec<Op>,
+        take: TakeResponse<T>,
+        finish: Finish<T, R>,
+    ) -> Call<R> {
+        let Self { session, lock, is_try } = self;
+        let (request, contenders) = lock.expect("only the request for a lock makes this call");
         let own_lease = session.own_lease();
         let call = Call::new(contenders.store(), async move |context| {
-            let (rule, reads) = &reads.check(rule?)?;
+            let context = &if is_try { context } else { context.for_retries() };
+            let mut request = request?;
+            request.options.is_try = is_try;
+            if !reads.is_empty() {
+                request.options.reads = Some(Box::new(GrantReads::new(&context.store, reads)?));
+            }
+            let (request, take) = (&request, &take);
             let started_at = context.store.now();
-            let sessions = SessionSource::new(&context.store, SessionKind::Shared, session)?;
-            let context = &context.for_retries();
-            let attempt = |session_ref: SessionRef, entered| async move {
-                let entered = rule.acquire(&session_ref, entered, context).await?;
-                R::complete(reads, hand_over(entered, started_at).await?, context).await
+            let session = CallSession::new(&context.store, SessionKind::Shared, session)?;
+            let take_turn = |Entered { guard, reads: carried, .. }| async move {
+                let mut guard = request.take_turn(guard, context).await?.for_caller().await?;
+                guard.count_grant(started_at);
+                let responses = match &request.options.reads {
+                    Some(reads) => read_at_grant(reads, &guard, carried, context).await,
+                    None => Ok(Vec::new()),
+                };
+                match responses.and_then(|responses| take(&mut responses.into_iter())) {
+                    Ok(results) => Ok((guard, results)),
+                    Err(error) => {
+                        // If this fails, the node deletes the entry in the background.
+                        let _ = Box::pin(guard.leave(context)).await;
+                        Err(error.without_effect())
+                    }
+                }
             };
-            sessions.wait_in_queue(context, Some(&rule.entry), attempt).await
+            finish(request.acquire(session, context, take_turn).await)
         });
+        if is_try {
+            return call.waits_until("the attempt completed").refuse_zero_timeout(REMOVE_TIMEOUT);
+        }
         let remedy = "to acquire a lock without waiting, call `try_acquire`, `try_read` or \
                       `try_write`";
         let call = call.waits_until("the lock was acquired").refuse_zero_timeout(remedy);
@@ -212,25 +143,8 @@ impl AcquireRequest {
         })
     }
 
-    /// Creates the call that acquires a lock only if it need not wait.
-    fn trying<R: Reads>(self, reads: R) -> Call<Option<R::Granted>> {
-        let Self { session, lock } = self;
-        let (rule, contenders) = lock.expect("only the request for a lock makes this call");
-        let call = Call::new(contenders.store(), async move |context| {
-            let (rule, reads) = &reads.check(rule?)?;
-            let context = &context;
-            let started_at = context.store.now();
-            let sessions = &SessionSource::new(&context.store, SessionKind::Shared, session)?;
-            let attempt = |session_ref: SessionRef| async move {
-                let Some(entered) = rule.try_acquire(&session_ref, context).await? else {
-                    return Ok(None);
-                };
-                R::complete(reads, hand_over(entered, started_at).await?, context).await.map(Some)
-            };
-            let looks_free = || rule.looks_free(context, || sessions.is_open(&context.store));
-            sessions.try_now(context, looks_free, attempt).await
-        });
-        call.waits_until("the attempt completed").refuse_zero_timeout(REMOVE_TIMEOUT)
+    fn without_reads<R: 'static>(self, finish: Finish<(), R>) -> Call<R> {
+        self.into_call(Vec::new(), Box::new(|_| Ok(())), finish)
     }
 }
 
@@ -242,10 +156,11 @@ impl fmt::Debug for AcquireRequest {
 
 impl Acquire {
     /// Creates a request that waits for its turn.
-    pub(super) fn waiting(rule: Result<LockRule>, contenders: ContenderQuery) -> Self {
+    pub(super) fn waiting(entry: Result<EntryRequest>, contenders: ContenderQuery) -> Self {
         let request =
-            AcquireRequest { lock: Some((rule, contenders)), ..AcquireRequest::default() };
-        Self { call: LazyCall::new(request, |request| request.waiting(())) }
+            AcquireRequest { lock: Some((entry, contenders)), ..AcquireRequest::default() };
+        let make = |request: AcquireRequest| request.without_reads(|granted| Ok(granted?.0));
+        Self { call: LazyCall::new(request, make) }
     }
 
     /// Adds reads that run at the grant. The request then returns the guard and their results.
@@ -269,23 +184,24 @@ impl Acquire {
     /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn then<R: LockRead>(self, reads: R) -> Acquire<(LockGuard, R::Response)> {
-        let reads = SplitReads::new(reads);
-        Acquire { call: self.call.remake(|request| request.waiting(reads)) }
+        self.with_reads(reads, |granted| granted)
     }
 }
 
 impl Acquire<Option<LockGuard>> {
     /// Creates a request that acquires a lock only if it need not wait.
-    pub(super) fn trying(rule: Result<LockRule>, contenders: ContenderQuery) -> Self {
-        let request =
-            AcquireRequest { lock: Some((rule, contenders)), ..AcquireRequest::default() };
-        Self { call: LazyCall::new(request, |request| request.trying(())) }
+    pub(super) fn trying(entry: Result<EntryRequest>, contenders: ContenderQuery) -> Self {
+        let lock = Some((entry, contenders));
+        let request = AcquireRequest { lock, is_try: true, ..AcquireRequest::default() };
+        let make = |request: AcquireRequest| {
+            request.without_reads(|granted| none_if_busy(granted.map(|(guard, ())| guard)))
+        };
+        Self { call: LazyCall::new(request, make) }
     }
 
     /// Adds reads that run if the lock is granted, as for a request that waits.
     pub fn then<R: LockRead>(self, reads: R) -> Acquire<Option<(LockGuard, R::Response)>> {
-        let reads = SplitReads::new(reads);
-        Acquire { call: self.call.remake(|request| request.trying(reads)) }
+        self.with_reads(reads, none_if_busy)
     }
 }
 
@@ -293,6 +209,16 @@ impl<R> Acquire<R> {
     pub(super) fn new(make: impl FnOnce(SessionOptions) -> Call<R> + Send + 'static) -> Self {
         let make = |request: AcquireRequest| make(request.session);
         Self { call: LazyCall::new(AcquireRequest::default(), make) }
+    }
+
+    fn with_reads<L: LockRead, U: 'static>(
+        self,
+        reads: L,
+        finish: Finish<L::Response, U>,
+    ) -> Acquire<U> {
+        let mut ops = Vec::new();
+        let take = reads.split(&mut ops);
+        Acquire { call: self.call.remake(move |request| request.into_call(ops, take, finish)) }
     }
 
     /// Sets the TTL of the session: how long others wait after this process has died.
@@ -338,14 +264,40 @@ impl<R> Acquire<R> {
     /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn session(mut self, session: &Session) -> Self {
-        self.call.change_options(|request| request.session.own = Some(session.into()));
+        self.call
+            .change_options(|request| request.session.own = Some(session.session_ref().into()));
         self
     }
 }
 
-/// Prepares a holder for a direct call, and counts it in the metrics.
-async fn hand_over(entered: Entered, started_at: Instant) -> Result<Entered> {
-    let mut guard = entered.guard.for_caller().await?;
-    guard.count_grant(started_at);
-    Ok(Entered { guard, ..entered })
+/// Returns the results that the entry has `carried`, or runs the reads now.
+fn read_at_grant<'a>(
+    reads: &'a GrantReads,
+    guard: &'a LockGuard,
+    carried: Option<TxnCommandResponse>,
+    context: &'a CallContext,
+) -> BoxFuture<'a, Result<Vec<OpResponse>>> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        // Carried reads can fail because of a compaction, which later ones survive.
+        if let Some(carried) = carried
+            && let Ok(response) = reads.convert(carried).await
+        {
+            return Ok(response.responses);
+        }
+        let response = repeat_after_timeout(|| reads.run(guard.entry(), context)).await?;
+        if !response.succeeded() {
+            guard.entry().mark_gone();
+            return Err(guard.entry().lost_error());
+        }
+        Ok(response.responses)
+    })
+}
+
+/// Returns `None` for a try that would have had to wait.
+fn none_if_busy<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.find_cause::<QueueBusy>().is_some() => Ok(None),
+        result => result.map(Some),
+    }
 }

@@ -20,6 +20,7 @@
 
 mod acquire;
 mod barrier;
+mod call_session;
 #[cfg(feature = "serde")]
 mod controller;
 mod election;
@@ -34,7 +35,6 @@ mod role;
 mod rwlock;
 mod schedule;
 mod semaphore;
-mod session_source;
 mod shards;
 #[cfg(test)]
 mod tests;

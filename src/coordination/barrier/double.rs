@@ -10,11 +10,11 @@ use crate::api::call::{Call, CallContext, SET_LONGER_TIMEOUT};
 use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store, run_fenced, run_unless};
 use crate::base::ids::Revision;
 use crate::coordination::acquire::Acquire;
+use crate::coordination::call_session::{CallSession, SessionKind, repeat_after_timeout};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::name::ObjectName;
-use crate::coordination::session_source::{SessionKind, SessionSource, repeat_after_timeout};
 use crate::coordination::wait_queue::{
-    EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueEntry, entry_suffix,
+    EntryOptions, EntryRequest, ReadMode, Selection, WaitQueue, WaitQueueEntry, entry_suffix,
     is_entry_of_any_wait_queue,
 };
 use crate::error::{Error, ErrorKind, Result};
@@ -90,13 +90,16 @@ impl DoubleBarrier {
             let enter = async move |context: CallContext| {
                 let keys = &keys?;
                 let context = &context;
-                let sessions = SessionSource::new(&context.store, SessionKind::Private, options)?;
+                let session = CallSession::new(&context.store, SessionKind::Private, options)?;
                 let attempt = |session_ref: SessionRef| async move {
                     let enter = repeat_after_timeout(|| keys.clone().enter(&session_ref, context));
                     let entered = run_fenced(&context.store, enter).await?;
                     Ok(BarrierGuard { guard: entered.guard.for_caller().await?, ..entered })
                 };
-                sessions.wait(context, attempt).await.map_err(Error::without_effect)
+                session
+                    .wait(&context.clone().for_retries(), attempt)
+                    .await
+                    .map_err(Error::without_effect)
             };
             Call::new(&store, enter)
                 .waits_until("all participants had entered")
@@ -139,13 +142,14 @@ impl DoubleBarrierKeys {
         let unlimited = CallContext::without_timeout(context.store.clone());
         // Put `count` into the entry's key, so that later participants can check that they use the
         // same count.
-        let options = EnterOptions {
+        let options = EntryOptions {
             suffix: self.suffix(),
             require_absent: Some(self.ready_key.clone()),
-            ..EnterOptions::default()
+            ..EntryOptions::default()
         };
+        let request = EntryRequest::new(self.queue.clone(), options);
         let guard = loop {
-            match self.queue.enter(session_ref, &options, &unlimited).await {
+            match request.enter(CallSession::outer(session_ref, None), &unlimited).await {
                 // The ready key exists. Delete it if it is left over from an earlier round.
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     if !self.delete_ready_key().await? {

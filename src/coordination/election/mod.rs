@@ -31,6 +31,7 @@ mod run;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,18 +39,18 @@ use bytes::Bytes;
 pub use self::leadership::Leadership;
 pub use self::observe::{Observed, Observer};
 use super::acquire::Acquire;
+use super::call_session::{CallSession, SessionKind, SessionOptions};
 use super::guard::LockGuard;
-use super::session_source::{SessionKind, SessionOptions, SessionSource};
 use super::wait_queue::{
-    ContenderQuery, Contenders, EnterOptions, Entered, FirstEntry, LeasedKey, ReadMode, Sharing,
+    ContenderQuery, Contenders, Entered, EntryOptions, EntryRequest, LeasedKey, ReadMode, Sharing,
     WaitQueue, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
-    EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, SessionRef, Store, Turn,
-    decode_text, is_leader, run_unless, wait_while_lagging,
+    EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, Store, Turn, decode_text,
+    is_leader, run_unless,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -309,55 +310,41 @@ impl Election {
         options: SessionOptions,
         context: CallContext,
     ) -> Result<Leadership> {
-        let first = &self.first_entry(value)?;
-        let sessions = SessionSource::new(&self.store, SessionKind::Private, options)?;
+        let first = self.first_entry(value)?;
+        let session = CallSession::new(&self.store, SessionKind::Private, options)?;
         let context = &context.for_retries();
-        let attempt = |session_ref: SessionRef, entered| async move {
-            self.win(first, &session_ref, entered, context).await?.for_caller().await
-        };
-        let guard = sessions.wait_in_queue(context, Some(first), attempt).await?;
-        Ok(Leadership::new(guard, first.queue.clone(), self.priority))
+        let win = |entered| async move { self.win(entered, context).await?.for_caller().await };
+        let guard = first.acquire(session, context, win).await?;
+        Ok(Leadership::new(guard, first.queue, self.priority))
     }
 
     /// Describes the entry with which a candidate begins.
-    fn first_entry(&self, value: Bytes) -> Result<FirstEntry> {
+    fn first_entry(&self, value: Bytes) -> Result<EntryRequest> {
         let marker = if self.is_delayed() { DELAYED_MARKER } else { PRIORITY_MARKER };
         let suffix = priority_suffix(marker, self.priority);
-        let options =
-            EnterOptions { value, suffix, counts_entries: true, ..EnterOptions::default() };
-        Ok(FirstEntry { queue: WaitQueue::new(&self.store, &self.name)?, options })
+        let mut request = EntryRequest::for_lock(&self.store, self.name.directory()?, Some(1));
+        request.options = EntryOptions { value, suffix, ..EntryOptions::default() };
+        Ok(request)
     }
 
     fn is_delayed(&self) -> bool {
         self.priority > 0 && self.preempt_delay != Some(Duration::ZERO)
     }
 
-    /// Enters `queue`, and waits until this candidate leads. The caller must wrap this in
-    /// [`SessionRef::run`].
-    async fn win(
-        &self,
-        FirstEntry { queue, options }: &FirstEntry,
-        session_ref: &SessionRef,
-        entered: Option<Entered>,
-        context: &CallContext,
-    ) -> Result<LockGuard> {
-        let priority = self.priority;
-        let default_delay = session_ref.ttl().saturating_mul(PREEMPT_DELAY_TTLS);
-        let preempt_delay = self.preempt_delay.unwrap_or(default_delay);
-        let store = &queue.store;
-        let mut preempts_at = self.is_delayed().then(|| store.now().after(preempt_delay));
-        let mut guard = match entered {
-            Some(entered) => entered.guard,
-            None => {
-                queue.check_not_own(options)?;
-                wait_while_lagging(context, &queue.directory, Some(1)).await?;
-                queue.enter(session_ref, options, context).await?.guard
-            }
-        };
+    /// Waits until this candidate leads, and moves its entry if the priorities require that.
+    async fn win(&self, entered: Entered, context: &CallContext) -> Result<LockGuard> {
+        let mut guard = entered.guard;
         if guard.entry().is_held() {
             return Ok(guard);
         }
-        let mut options = EnterOptions { counts_entries: false, ..options.clone() };
+        let Self { ref store, priority, .. } = *self;
+        let session_ref = guard.entry().session_ref.clone();
+        let session = || CallSession::outer(&session_ref, None);
+        let default_delay = session_ref.ttl().saturating_mul(PREEMPT_DELAY_TTLS);
+        let preempt_delay = self.preempt_delay.unwrap_or(default_delay);
+        let mut preempts_at = self.is_delayed().then(|| store.now().after(preempt_delay));
+        let mut request = self.first_entry(entered.value)?;
+        request.is_new_contender = false;
         loop {
             let entry = guard.entry();
             let turn = entry.wait_turn(EntryRole::Candidate(priority));
@@ -376,14 +363,14 @@ impl Election {
                 return Ok(guard);
             }
             if preempts_at.take_if(|at| *at <= store.now()).is_some() {
-                options.suffix = priority_suffix(PRIORITY_MARKER, priority);
+                request.options.suffix = priority_suffix(PRIORITY_MARKER, priority);
             }
 
             // The delay has passed, or a newer candidate has a higher priority. So move to the end
             // of the queue. The transaction that creates the new entry also deletes the old one.
-            options.replaces = Some(entry.clone());
-            let moved = queue.enter(session_ref, &options, context).await;
-            options.replaces = None;
+            request.options.replaces = Some(Arc::clone(entry));
+            let moved = request.enter(session(), context).await;
+            request.options.replaces = None;
             guard = match moved {
                 Err(error)
                     if error.kind() == ErrorKind::Timeout
@@ -393,7 +380,7 @@ impl Election {
                     // deletes the new entry in the background. Drop `guard` to delete the old
                     // entry, and enter the queue again.
                     drop(guard);
-                    queue.enter(session_ref, &options, context).await?.guard
+                    request.enter(session(), context).await?.guard
                 }
                 moved => moved?.guard,
             };

@@ -5,15 +5,15 @@ use std::future::Future;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::{Election, Leadership};
 use crate::api::call::{BackgroundTask, CallContext};
-use crate::api::{IntoBytes, SessionRef, StopSource};
+use crate::api::{IntoBytes, StopSource};
+use crate::coordination::call_session::CallSession;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{HolderOptions, RoleLoop, Tenure, TenureError, keep_role};
-use crate::coordination::wait_queue::{Entered, FirstEntry};
+use crate::coordination::wait_queue::EntryRequest;
 use crate::error::{Error, Result};
 
 impl Election {
@@ -90,7 +90,7 @@ impl Election {
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
         let first = self.first_entry(value)?;
-        let guard = self.win_tenure(&first, &tenure.session_ref, tenure.entered.take()).await?;
+        let guard = self.win_tenure(&first, tenure.call_session()).await?;
         let queue = first.queue;
         guard.entry().set_stop(StopSource::Loop(tenure.stop.clone()));
         let leadership = Leadership::new(guard, queue.clone(), self.priority);
@@ -103,13 +103,14 @@ impl Election {
     }
 
     /// Waits until this candidate leads. The box keeps the code out of the host's crate.
-    fn win_tenure<'a>(
+    pub(super) fn win_tenure<'a>(
         &'a self,
-        first: &'a FirstEntry,
-        session_ref: &'a SessionRef,
-        entered: Option<Entered>,
+        first: &'a EntryRequest,
+        session: CallSession,
     ) -> BoxFuture<'a, Result<LockGuard>> {
         let context = CallContext::new(self.store.clone()).for_retries();
-        async move { self.win(first, session_ref, entered, &context).await }.boxed()
+        Box::pin(async move {
+            first.acquire(session, &context, |entered| self.win(entered, &context)).await
+        })
     }
 }

@@ -12,7 +12,7 @@ use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::Tenure;
-use crate::coordination::wait_queue::{EnterOptions, Entered, FirstEntry};
+use crate::coordination::wait_queue::{Entered, EntryOptions, EntryRequest};
 use crate::error::{ErrorKind, Result};
 
 /// The value of a member of a group, which can change while the member stays in the list.
@@ -79,22 +79,17 @@ impl JoinLoop {
     }
 
     /// Describes the registration, with the latest value.
-    pub(super) fn first_entry(&self) -> Result<FirstEntry> {
+    pub(super) fn first_entry(&self) -> Result<EntryRequest> {
         let queue = registrations(&self.group.store, &self.group.name.directory()?, &self.name)?;
-        let options = EnterOptions { value: self.value.latest(), ..EnterOptions::default() };
-        Ok(FirstEntry { queue, options })
+        let options = EntryOptions { value: self.value.latest(), ..EntryOptions::default() };
+        Ok(EntryRequest::new(queue, options))
     }
 
     /// Runs the member with one session. Returns `Ok` only after it was asked to stop.
     pub(super) async fn serve(self: Arc<Self>, mut tenure: Tenure) -> Result<()> {
-        let Entered { guard, value, .. } = match tenure.entered.take() {
-            Some(entered) => entered,
-            None => {
-                let FirstEntry { queue, options } = self.first_entry()?;
-                let context = CallContext::new(queue.store.clone()).for_retries();
-                Box::pin(queue.enter(&tenure.session_ref, &options, &context)).await?
-            }
-        };
+        let request = self.first_entry()?;
+        let context = CallContext::new(self.group.store.clone()).for_retries();
+        let Entered { guard, value, .. } = request.enter(tenure.call_session(), &context).await?;
         let guard = Arc::new(guard);
         self.replace_registration(Some(Arc::clone(&guard)));
         tenure.begin(Some(&*guard));

@@ -18,11 +18,14 @@ use futures_util::TryFutureExt;
 pub use self::join::GroupValue;
 use self::join::JoinLoop;
 pub use self::list::{GroupMembers, GroupMembersIter};
+use super::call_session::CallSession;
 use super::guard::LockGuard;
 use super::mirror::{Directory, DirectoryMirror, DirectoryView};
 use super::name::ObjectName;
 use super::role::{RoleLoop, Tenure, TenureError, keep_role};
-use super::wait_queue::{EnterOptions, WaitQueue, is_entry_of_any_wait_queue, is_wait_queue_entry};
+use super::wait_queue::{
+    EntryOptions, EntryRequest, WaitQueue, is_entry_of_any_wait_queue, is_wait_queue_entry,
+};
 use crate::api::call::Call;
 use crate::api::retry::LoopMonitor;
 use crate::api::watch::{
@@ -157,12 +160,12 @@ pub(super) fn register(
     tenure: &Tenure,
     directory: &[u8],
     name: &str,
-    options: EnterOptions,
+    options: EntryOptions,
 ) -> Result<Call<LockGuard>> {
-    let queue = registrations(store, directory, name)?;
-    let session_ref = tenure.session_ref.clone();
+    let request = EntryRequest::new(registrations(store, directory, name)?, options);
+    let session = CallSession::outer(&tenure.session_ref, None);
     Ok(Call::new(store, async move |context| {
-        Ok(queue.enter(&session_ref, &options, &context.for_retries()).await?.guard)
+        Ok(request.enter(session, &context.for_retries()).await?.guard)
     }))
 }
 

@@ -8,17 +8,17 @@ use std::future::Future;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::acquire::Acquire;
+use super::call_session::CallSession;
 use super::guard::LockGuard;
 use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, keep_role};
 use super::wait_queue::{
-    ContenderQuery, Contenders, Entered, LeasedKey, LockRule, Sharing, wait_with_lease,
+    ContenderQuery, Contenders, Entered, EntryRequest, LeasedKey, Sharing, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext, SET_LONGER_TIMEOUT};
-use crate::api::{ReservedKind, SessionRef, Store};
+use crate::api::{ReservedKind, Store};
 use crate::base::ids::LeaseId;
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, Result};
@@ -120,7 +120,7 @@ impl Lock {
             lock.clone().hold_once(tenure, work.clone())
         });
         let lock = self.clone();
-        role.allow_last_run().entering(move || Ok(lock.rule()?.entry))
+        role.allow_last_run().entering(move || lock.entry_request())
     }
 
     async fn hold_once<T, E>(
@@ -128,18 +128,18 @@ impl Lock {
         mut tenure: Tenure,
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, TenureError<E>> {
-        let guard = self.acquire_tenure(&tenure.session_ref, tenure.entered.take()).await?;
+        let guard = self.acquire_tenure(tenure.call_session()).await?;
         tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
     }
 
     /// Waits for the lock. The box keeps the code out of the host's crate.
-    fn acquire_tenure<'a>(
-        &'a self,
-        session_ref: &'a SessionRef,
-        entered: Option<Entered>,
-    ) -> BoxFuture<'a, Result<LockGuard>> {
+    fn acquire_tenure(&self, session: CallSession) -> BoxFuture<'_, Result<LockGuard>> {
         let context = CallContext::new(self.store.clone()).for_retries();
-        async move { Ok(self.rule()?.acquire(session_ref, entered, &context).await?.guard) }.boxed()
+        Box::pin(async move {
+            let request = self.entry_request()?;
+            let take_turn = |entered: Entered| request.take_turn(entered.guard, &context);
+            request.acquire(session, &context, take_turn).await
+        })
     }
 
     /// Acquires the lock after all earlier callers have released it.
@@ -148,7 +148,7 @@ impl Lock {
     /// limit the wait.
     #[doc(alias = "lock")]
     pub fn acquire(&self) -> Acquire {
-        Acquire::waiting(self.rule(), self.contender_query())
+        Acquire::waiting(self.entry_request(), self.contender_query())
     }
 
     /// Acquires the lock if no other caller holds it or waits for it, and otherwise returns `None`.
@@ -161,7 +161,7 @@ impl Lock {
     /// the call fails if the cluster does not respond to a request in time.
     #[doc(alias = "TryLock")]
     pub fn try_acquire(&self) -> Acquire<Option<LockGuard>> {
-        Acquire::trying(self.rule(), self.contender_query())
+        Acquire::trying(self.entry_request(), self.contender_query())
     }
 
     /// Acquires the lock for a lease that the caller renews itself, without a session.
@@ -211,7 +211,7 @@ impl Lock {
     }
 
     /// Returns the rule of a lock: each caller waits for all earlier entries.
-    fn rule(&self) -> Result<LockRule> {
-        Ok(LockRule::new(&self.store, self.name.directory()?))
+    fn entry_request(&self) -> Result<EntryRequest> {
+        Ok(EntryRequest::for_lock(&self.store, self.name.directory()?, Some(1)))
     }
 }

@@ -10,8 +10,8 @@ use super::listing::is_paused;
 use super::{Queue, short_millis, ttl_millis};
 use crate::api::call::{Call, CallContext, LazyCall, REMOVE_TIMEOUT, impl_call};
 use crate::api::{KeyRange, RangeRead, Session, SessionRef, run_fenced};
-use crate::coordination::session_source::{
-    SessionKind, SessionOptions, SessionSource, repeat_after_timeout,
+use crate::coordination::call_session::{
+    CallSession, SessionKind, SessionOptions, repeat_after_timeout,
 };
 use crate::coordination::wait_queue::may_have_lost_reads;
 use crate::error::{Error, Result};
@@ -23,13 +23,13 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// Most programs use [`work`](Self::work) instead.
     pub fn claim(&self) -> Claim<Job<T>> {
         let remedy = "to claim a job without waiting, call `try_claim`";
-        self.claim_call("a job was claimed", remedy, async |queue, context, sessions, options| {
+        self.claim_call("a job was claimed", remedy, async |queue, context, session, options| {
             let context = context.for_retries();
             let attempt = |session_ref| {
                 let claim = queue.claim_next(&context, session_ref, options);
                 run_fenced(&queue.store, claim)
             };
-            sessions.wait(&context, attempt).await
+            session.wait(&context, attempt).await
         })
     }
 
@@ -38,15 +38,21 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// The result is linearizable. The call writes nothing if no job is ready.
     pub fn try_claim(&self) -> Claim<Option<Job<T>>> {
         let goal = "the attempt completed";
-        self.claim_call(goal, REMOVE_TIMEOUT, async |queue, context, sessions, options| {
-            let queue = &queue;
-            let context = &context;
-            let has_job = || run_fenced(&queue.store, queue.has_job(context));
-            let attempt = |session_ref| async move {
-                let consumer = queue.consumer(context, session_ref, options)?;
-                run_fenced(&queue.store, queue.claim_first(&consumer)).await
-            };
-            sessions.try_now(context, has_job, attempt).await
+        self.claim_call(goal, REMOVE_TIMEOUT, async |queue, context, mut session, options| {
+            let store = &queue.store;
+            // Look at the queue first, because opening a session is a write.
+            while session.run(run_fenced(store, queue.has_job(&context))).await? {
+                let (session_ref, _) = session.open(&context, None).await?;
+                let attempt = async {
+                    let consumer = queue.consumer(&context, session_ref.clone(), options)?;
+                    run_fenced(store, queue.claim_first(&consumer)).await
+                };
+                match session_ref.run(attempt).await {
+                    Ok(job) => return Ok(job),
+                    Err(error) => session.recover(store, error).await?,
+                }
+            }
+            Ok(None)
         })
     }
 
@@ -54,16 +60,16 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
         &self,
         goal: &'static str,
         zero_timeout_remedy: &'static str,
-        claim: impl FnOnce(Self, CallContext, SessionSource, ClaimOptions) -> F + Send + 'static,
+        claim: impl FnOnce(Self, CallContext, CallSession, ClaimOptions) -> F + Send + 'static,
     ) -> Claim<R> {
         let queue = self.clone();
         let call = LazyCall::new(ClaimRequest::default(), move |request| {
             let ClaimRequest { options, session } = request;
             let store = queue.store.clone();
             let steps = async move |context: CallContext| {
-                let sessions = SessionSource::new(&queue.store, SessionKind::Shared, session)?;
+                let session = CallSession::new(&queue.store, SessionKind::Shared, session)?;
                 Consumer::check(&queue.store, queue.directory()?, options)?;
-                claim(queue, context, sessions, options).await
+                claim(queue, context, session, options).await
             };
             Call::new(&store, steps).waits_until(goal).refuse_zero_timeout(zero_timeout_remedy)
         });
@@ -253,7 +259,8 @@ impl<R> Claim<R> {
     ///
     /// See [`Acquire::session`](crate::lock::Acquire::session).
     pub fn session(mut self, session: &Session) -> Self {
-        self.call.change_options(|request| request.session.own = Some(session.into()));
+        self.call
+            .change_options(|request| request.session.own = Some(session.session_ref().into()));
         self
     }
 

@@ -15,7 +15,7 @@ use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSlot;
-use crate::coordination::wait_queue::FirstEntry;
+use crate::coordination::wait_queue::EntryRequest;
 use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Error;
 
@@ -324,4 +324,4 @@ impl Drop for EndOnDrop {
     }
 }
 
-type DescribeEntry = dyn Fn() -> crate::error::Result<FirstEntry> + Send + Sync;
+type DescribeEntry = dyn Fn() -> crate::error::Result<EntryRequest> + Send + Sync;

@@ -48,7 +48,7 @@ pub(super) use self::work::{Contained, WorkFailure, panic_failure};
 use crate::api::Store;
 use crate::api::call::{Notice, PollMonitor, polled_after_completion};
 use crate::coordination::name::ObjectName;
-use crate::coordination::wait_queue::FirstEntry;
+use crate::coordination::wait_queue::EntryRequest;
 use crate::error::Error;
 
 /// The TTL of the sessions of loops and locks, unless the caller chooses otherwise.
@@ -326,7 +326,7 @@ where
     /// Lets each tenure create its entry in the commit that grants its session.
     pub(super) fn entering(
         self,
-        entry: impl Fn() -> crate::error::Result<FirstEntry> + Send + Sync + 'static,
+        entry: impl Fn() -> crate::error::Result<EntryRequest> + Send + Sync + 'static,
     ) -> Self {
         *self.control.first_entry.lock() = Some(Arc::new(entry));
         self

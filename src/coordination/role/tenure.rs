@@ -21,6 +21,7 @@ use crate::api::{
     run_unless,
 };
 use crate::base::time::{Instant, timeouts};
+use crate::coordination::call_session::CallSession;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::wait_queue::Entered;
 use crate::error::{Error, ErrorKind, Result};
@@ -36,7 +37,7 @@ const RELEASE_CHECK_PAUSE: Duration = Duration::from_secs(1);
 pub(in crate::coordination) struct Tenure {
     pub(in crate::coordination) session_ref: SessionRef,
     /// The entry that was created together with the session, if any.
-    pub(in crate::coordination) entered: Option<Entered>,
+    entered: Option<Entered>,
     /// Raised when the work must finish.
     pub(in crate::coordination) stop: StopSignal,
     pub(in crate::coordination) grace: Duration,
@@ -59,6 +60,11 @@ impl<E> From<Error> for TenureError<E> {
 }
 
 impl Tenure {
+    /// Returns the session with which the tenure enters its wait queue.
+    pub(in crate::coordination) fn call_session(&mut self) -> CallSession {
+        CallSession::outer(&self.session_ref, self.entered.take())
+    }
+
     /// Records that the role is now held. Without a `guard`, it is held as long as the session
     /// lasts.
     pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
@@ -340,7 +346,7 @@ fn open_session<'a>(
                 return Ok((terms.open(store, None).await?, None));
             };
             let open = terms.open(store, Some(&choice));
-            first.enter_with(context, &choice, open, Session::session_ref).await
+            first.enter_with_grant(context, &choice, open, Session::session_ref).await
         });
         if let Ok(opened) = run_unless(stop.raised(), open.as_mut()).await {
             return Some(opened);

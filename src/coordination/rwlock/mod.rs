@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::acquire::Acquire;
 use super::guard::LockGuard;
-use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing};
+use super::wait_queue::{ContenderQuery, Contenders, EntryRequest, Sharing};
 use crate::api::call::Call;
 use crate::api::{ReservedKind, Store};
 use crate::coordination::name::ObjectName;
@@ -62,24 +62,24 @@ impl RwLock {
 
     /// Acquires the lock for reading, after all earlier writers.
     pub fn read(&self) -> Acquire {
-        Acquire::waiting(self.read_rule(), self.contender_query())
+        Acquire::waiting(self.read_request(), self.contender_query())
     }
 
     /// Acquires the lock for writing, after all earlier callers.
     pub fn write(&self) -> Acquire {
-        Acquire::waiting(self.write_rule(), self.contender_query())
+        Acquire::waiting(self.write_request(), self.contender_query())
     }
 
     /// Acquires the lock for reading if no writer holds it or waits for it, and otherwise returns
     /// `None`.
     pub fn try_read(&self) -> Acquire<Option<LockGuard>> {
-        Acquire::trying(self.read_rule(), self.contender_query())
+        Acquire::trying(self.read_request(), self.contender_query())
     }
 
     /// Acquires the lock for writing if no caller holds it or waits for it, and otherwise returns
     /// `None`.
     pub fn try_write(&self) -> Acquire<Option<LockGuard>> {
-        Acquire::trying(self.write_rule(), self.contender_query())
+        Acquire::trying(self.write_request(), self.contender_query())
     }
 
     /// Returns the holders and the waiting callers, with the names of their members.
@@ -99,11 +99,11 @@ impl RwLock {
         ContenderQuery::new(&self.store, &self.name, Sharing::ReadWrite)
     }
 
-    fn read_rule(&self) -> Result<LockRule> {
-        Ok(LockRule::new(&self.store, self.name.key("read/")?).for_readers())
+    fn read_request(&self) -> Result<EntryRequest> {
+        Ok(EntryRequest::for_lock(&self.store, self.name.key("read/")?, None))
     }
 
-    fn write_rule(&self) -> Result<LockRule> {
-        Ok(LockRule::new(&self.store, self.name.key("write/")?))
+    fn write_request(&self) -> Result<EntryRequest> {
+        Ok(EntryRequest::for_lock(&self.store, self.name.key("write/")?, Some(1)))
     }
 }

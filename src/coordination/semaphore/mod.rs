@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::acquire::Acquire;
 use super::guard::LockGuard;
-use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing};
+use super::wait_queue::{ContenderQuery, Contenders, EntryRequest, Sharing};
 use crate::api::call::Call;
 use crate::api::{ReservedKind, Store};
 use crate::coordination::name::ObjectName;
@@ -66,7 +66,7 @@ impl Semaphore {
     /// [`is_invalid`](crate::Error::is_invalid) if the number of permits is 0, or if an earlier
     /// caller has specified a different number. Otherwise the errors of [`Acquire`].
     pub fn acquire(&self) -> Acquire {
-        Acquire::waiting(self.rule(), self.contender_query())
+        Acquire::waiting(self.entry_request(), self.contender_query())
     }
 
     /// Acquires a permit if one is free, and otherwise returns `None`.
@@ -75,7 +75,7 @@ impl Semaphore {
     /// nothing. Errors and the effect of dropping the call are the same as for
     /// [`acquire`](Self::acquire).
     pub fn try_acquire(&self) -> Acquire<Option<LockGuard>> {
-        Acquire::trying(self.rule(), self.contender_query())
+        Acquire::trying(self.entry_request(), self.contender_query())
     }
 
     /// Returns the holders of permits and the waiting callers, with the names of their members.
@@ -95,11 +95,14 @@ impl Semaphore {
         ContenderQuery::new(&self.store, &self.name, Sharing::Permits(self.permits))
     }
 
-    fn rule(&self) -> Result<LockRule> {
+    fn entry_request(&self) -> Result<EntryRequest> {
         let permits = self.permits;
         if permits == 0 {
             return Err(Error::invalid("the number of permits is 0: it must be at least 1"));
         }
-        Ok(LockRule::new(&self.store, self.name.directory()?).with_permits(permits))
+        let mut request =
+            EntryRequest::for_lock(&self.store, self.name.directory()?, Some(permits));
+        request.options.suffix = format!("-{permits}");
+        Ok(request)
     }
 }

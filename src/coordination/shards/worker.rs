@@ -33,7 +33,7 @@ use crate::coordination::group::{newest_by_name, register};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::mirror::{DirectoryChange, DirectoryMirror};
 use crate::coordination::role::{RoleLog, Tenure};
-use crate::coordination::wait_queue::EnterOptions;
+use crate::coordination::wait_queue::EntryOptions;
 use crate::error::{ErrorKind, Result};
 
 /// An upper bound for the bytes that one shard adds to a transaction, apart from its keys and
@@ -171,7 +171,7 @@ impl ShardWorker {
         // Register before checking the count, because `reset` cannot delete the count while a
         // worker is registered.
         let options =
-            EnterOptions { suffix: format!("-{}", keys.count), ..EnterOptions::default() };
+            EntryOptions { suffix: format!("-{}", keys.count), ..EntryOptions::default() };
         let registration = register(&store, tenure, &keys.workers, &name, options)?.await?;
 
         let monitor = Arc::clone(tenure.monitor());

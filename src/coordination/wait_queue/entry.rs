@@ -19,7 +19,7 @@ use crate::error::{ErrorKind, Result, WriteOutcome};
 /// type. A worker holds and loses a shard in the same way as a lock.
 #[derive(Clone, Debug)]
 pub(in crate::coordination) struct WaitQueueEntry {
-    fence: Arc<Fence>,
+    pub(super) fence: Arc<Fence>,
 }
 
 impl WaitQueueEntry {

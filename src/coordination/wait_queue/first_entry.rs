@@ -8,19 +8,10 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-use bytes::Bytes;
-
-use super::{EnterOptions, Entered, WaitQueue};
+use super::{Entered, EntryRequest};
 use crate::api::call::CallContext;
-use crate::api::{CreatedEntry, KeyAge, KeyDeletion, LeaseChoice, SessionRef};
-use crate::base::ids::{LeaseId, Revision};
+use crate::api::{KeyAge, KeyDeletion, LeaseChoice, SessionRef};
 use crate::error::Result;
-
-/// The entry for which a caller opens a session.
-pub(in crate::coordination) struct FirstEntry {
-    pub(in crate::coordination) queue: WaitQueue,
-    pub(in crate::coordination) options: EnterOptions,
-}
 
 /// Deletes a key unless a guard has taken it over.
 struct UnownedKey(Option<KeyDeletion>);
@@ -33,9 +24,9 @@ impl Drop for UnownedKey {
     }
 }
 
-impl FirstEntry {
+impl EntryRequest {
     /// Runs `open`. If its first poll submits a grant with `choice`, also creates the entry.
-    pub(in crate::coordination) async fn enter_with<S>(
+    pub(in crate::coordination) async fn enter_with_grant<S>(
         &self,
         context: &CallContext,
         choice: &LeaseChoice,
@@ -50,9 +41,13 @@ impl FirstEntry {
         }
         let Some(lease) = choice.chosen() else { return Ok((open.await?, None)) };
         let store = &self.queue.store;
-        let key = self.queue.new_key(lease, &self.options);
+        let key = self.new_key(lease);
         let seen = store.info().revision;
-        let Ok(Some(created)) = Box::pin(self.write(&key, lease, context)).await else {
+        let write = async {
+            self.check_not_own()?;
+            self.options.write(store, &key, lease, self.is_new_contender, context).await
+        };
+        let Ok(Some(created)) = Box::pin(write).await else {
             return Ok((open.await?, None));
         };
 
@@ -65,29 +60,8 @@ impl FirstEntry {
             return Ok((session, None));
         }
         unowned.0 = None;
-        let entered = self.adopt(session_ref, key, seen, created);
+        let waiter = session_ref.waiter_key(store, key.clone(), seen);
+        let entered = self.adopt(session_ref, key, created, waiter).ok();
         Ok((session, entered))
-    }
-
-    async fn write(
-        &self,
-        key: &Bytes,
-        lease: LeaseId,
-        context: &CallContext,
-    ) -> Result<Option<CreatedEntry>> {
-        self.queue.store.check_pending_deletions()?;
-        self.queue.check_not_own(&self.options)?;
-        self.options.write(key).run(&self.queue.store, lease, context).await
-    }
-
-    fn adopt(
-        &self,
-        session_ref: &SessionRef,
-        key: Bytes,
-        seen: Revision,
-        created: CreatedEntry,
-    ) -> Option<Entered> {
-        let waiter = session_ref.waiter_key(&self.queue.store, key.clone(), seen);
-        self.queue.entered(session_ref, key, &self.options, created, waiter).ok()
     }
 }

@@ -20,10 +20,11 @@ use super::{ContenderQuery, ReadMode, Selection, Sharing, WaitQueue, is_wait_que
 use crate::api::call::{Call, CallContext};
 use crate::api::{
     Compare, EntryRole, Header, KeyAge, KeyDeletion, KeyValue, Op, ReservedKey, Store, Turn,
-    TxnResponse, check_not_own_lock, read_turn, run_fenced, run_tracked, turn_query, wait_for_turn,
-    wait_while_lagging,
+    TxnResponse, check_not_lagging, check_not_own_lock, read_turn, run_fenced, run_tracked,
+    turn_query, wait_for_turn,
 };
 use crate::base::ids::{LeaseId, Revision};
+use crate::coordination::call_session::repeat_after_timeout;
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -111,7 +112,7 @@ impl LeasedEntry {
         let key = Bytes::from([&queue.directory[..], lease.to_string().as_bytes()].concat());
         queue.store.check_pending_deletions()?;
         check_not_own_lock(&queue.store, || key.clone())?;
-        wait_while_lagging(context, &queue.directory, Some(1)).await?;
+        repeat_after_timeout(|| check_not_lagging(context, &queue.directory, Some(1))).await?;
 
         let create = Op::put(key.clone(), value.clone().unwrap_or_default()).lease(lease);
         // Update an existing key only if it is already attached to `lease`. Otherwise the update

@@ -14,10 +14,10 @@
 //!   semaphore          .. until fewer than n entries are before it
 //! ```
 //!
-//! Only entering and leaving a queue are writes. To find out whose turn it is, a caller asks one
-//! member (`turn.rs`), whose state may be out of date. This is safe if the state has the caller's
-//! entry, because a new entry always has a higher create revision than the existing ones. So an
-//! entry that is first stays first until its key is deleted.
+//! Only entering (`enter.rs`) and leaving a queue are writes. To find out whose turn it is, a
+//! caller asks one member (`turn.rs`), whose state may be out of date. This is safe if the state
+//! has the caller's entry, because a new entry always has a higher create revision than the
+//! existing ones. So an entry that is first stays first until its key is deleted.
 //!
 //! # Invariants
 //!
@@ -56,16 +56,14 @@ use bytes::Bytes;
 
 pub(super) use self::contenders::ContenderQuery;
 pub use self::contenders::{Contender, Contenders};
-pub(super) use self::enter::{EnterOptions, Entered, may_have_lost_reads};
+pub(super) use self::enter::{Entered, EntryRequest, may_have_lost_reads};
 pub(super) use self::entry::WaitQueueEntry;
-pub(super) use self::first_entry::FirstEntry;
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{set_barrier_key, wait_with_lease};
-pub(super) use self::rule::LockRule;
 use self::view::WaitQueueReader;
 pub(super) use self::view::{ReadMode, Selection};
+pub(super) use crate::api::{EntryOptions, Sharing, entry_suffix};
 use crate::api::{KeyRange, KeyValue, Store, is_entry_name};
-pub(super) use crate::api::{Sharing, entry_suffix};
 use crate::base::ids::Revision;
 use crate::coordination::name::ObjectName;
 use crate::error::Result;

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::api::call::CallContext;
 use crate::api::{StopSignal, StopSource};
+use crate::coordination::call_session::CallSession;
 use crate::coordination::role::OnFailure;
 use crate::coordination::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind, Result};
@@ -115,10 +115,9 @@ fn a_priority_displaces_others_only_after_its_delay() {
     let (node, store) = responding_node();
     let session = store.session(PAUSE * 1000).wait().unwrap();
     let queue = WaitQueue::new(&store, &store.election("e").name).unwrap();
-    let context = CallContext::new(store.clone());
     let first = store.election("e");
     let entry = first.first_entry("first".into()).unwrap();
-    let win = first.win(&entry, session.session_ref(), None, &context);
+    let win = first.win_tenure(&entry, CallSession::outer(session.session_ref(), None));
     let guard = futures_executor::block_on(win).unwrap();
     // Work that has such a signal must be stopping as soon as it learns that it is outranked.
     guard.entry().set_stop(StopSource::Loop(StopSignal::default()));

@@ -17,7 +17,7 @@ use crate::requests::command::{self, Encoded};
 use crate::requests::{
     LeavingKey, PendingDeletion, ResponseValue, Submission, SubmitMode, must_repeat_cleanup,
 };
-use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::state_machine::txn::TxnCommand;
 use crate::state_machine::{Command, KeyAge};
 
 /// The deletion of a key that its caller no longer needs: see [`PendingDeletion::of_key`].
@@ -60,13 +60,13 @@ impl KeyDeletion {
         let key = self.key.clone();
         let encoded =
             encode_command(&store, TxnCommand::release(key.clone(), self.lease, self.age));
-        let tracked = TrackedTxn::new(&store, encoded, move |result| {
+        let tracked = TrackedWrite::new(&store, encoded, move |_, result| {
             if result.is_err() {
                 self.run_in_background();
                 on_failure();
             }
         });
-        Ok(tracked?.deleting(key).run(context).await?.succeeded)
+        Ok(tracked?.of_wait_queue(Some(key)).run(context).await?.0.succeeded)
     }
 
     /// Leaves the deletion to the backend, which retries until it is applied.
@@ -108,14 +108,14 @@ impl ReleaseTxn {
     ) -> Result<TxnResponse> {
         let Self { converter, encoded } = self;
         let key = deletion.key.clone();
-        let tracked = TrackedTxn::new(&converter.store, Ok(encoded), move |result| {
+        let tracked = TrackedWrite::new(&converter.store, Ok(encoded), move |_, result| {
             if result.is_err() {
                 deletion.run_in_background();
             }
         });
-        let applied = tracked?.deleting(key).run(context).await;
+        let applied = tracked?.of_wait_queue(Some(key)).run(context).await;
         let applied = applied.map_err(|error| converter.explain_conflict(error))?;
-        let mut response = converter.convert(applied).await?;
+        let mut response = converter.convert(applied.0).await?;
         response.responses.pop();
         Ok(response)
     }
@@ -186,63 +186,59 @@ impl Store {
     }
 }
 
-/// A write transaction with a `cleanup` callback. The callback runs if the transaction fails, or if
-/// it is dropped while pending.
+/// A write with a `cleanup` callback. The callback runs if the write fails, or if it is dropped
+/// while pending.
 ///
 /// After a drop, `cleanup` runs when the result arrives, and receives that result. If the backend
 /// ends first, `cleanup` does not run. In that case the backend also stops renewing its leases. So
-/// if the transaction has attached a key to such a lease, the key expires.
-pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> {
-    call: PlainCall<command::Txn>,
+/// if the write has attached a key to such a lease, the key expires.
+pub(crate) struct TrackedWrite<T: ResponseValue, F: FnOnce(&Store, Result<T>) + Send + 'static> {
+    call: PlainCall<T>,
     /// `None` after the response has arrived.
     cleanup: Option<F>,
     /// The full key that the write or its cleanup deletes. It becomes a [`LeavingKey`] if this
     /// value is dropped while the write is pending.
     deleted_key: Option<Bytes>,
-    started_at: Instant,
+    /// `None` unless the duration of the write shows whether the backend lags.
+    started_at: Option<Instant>,
 }
 
-impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
-    pub(super) fn new(
-        store: &Store,
-        encoded: Result<Encoded<command::Txn>>,
-        cleanup: F,
-    ) -> Result<Self> {
+impl<T: ResponseValue, F: FnOnce(&Store, Result<T>) + Send + 'static> TrackedWrite<T, F> {
+    pub(crate) fn new(store: &Store, encoded: Result<Encoded<T>>, cleanup: F) -> Result<Self> {
         match encoded {
             Ok(encoded) => {
                 let call = PlainCall::plain(store, encoded);
-                Ok(Self {
-                    call,
-                    cleanup: Some(cleanup),
-                    deleted_key: None,
-                    started_at: store.now(),
-                })
+                Ok(Self { call, cleanup: Some(cleanup), deleted_key: None, started_at: None })
             }
             Err(error) => {
-                cleanup(Err(error.clone()));
+                cleanup(store, Err(error.clone()));
                 Err(error)
             }
         }
     }
 
-    /// Declares that the transaction or its cleanup deletes `key`.
-    pub(super) fn deleting(mut self, key: Bytes) -> Self {
-        self.deleted_key = Some(key);
+    /// Declares a write of a wait queue, which measures its round trip. The write or its cleanup
+    /// deletes `deleted_key`.
+    pub(super) fn of_wait_queue(mut self, deleted_key: Option<Bytes>) -> Self {
+        self.deleted_key = deleted_key;
+        self.started_at = Some(self.call.store().now());
         self
     }
 
-    pub(super) async fn run(mut self, context: &CallContext) -> Result<TxnCommandResponse> {
-        let result = self.call.complete(context).await.map(|txn| txn.0);
-        record_round_trip(self.call.store(), self.started_at, result.is_ok());
+    pub(crate) async fn run(mut self, context: &CallContext) -> Result<T> {
+        let result = self.call.complete(context).await;
+        if let Some(started_at) = self.started_at {
+            record_round_trip(self.call.store(), started_at, result.is_ok());
+        }
         let cleanup = self.cleanup.take().expect("only this method and `drop` take it");
         if let Err(error) = &result {
-            cleanup(Err(error.clone()));
+            cleanup(self.call.store(), Err(error.clone()));
         }
         result
     }
 }
 
-impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> Drop for TrackedTxn<F> {
+impl<T: ResponseValue, F: FnOnce(&Store, Result<T>) + Send + 'static> Drop for TrackedWrite<T, F> {
     fn drop(&mut self) {
         let Some(receiver) = self.call.take_receiver() else { return };
         let Some(cleanup) = self.cleanup.take() else { return };
@@ -253,15 +249,17 @@ impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> Drop for TrackedTxn
         let started_at = self.started_at;
         on_response(store, receiver, move |result| {
             if let Ok(result) = result {
-                record_round_trip(&handle, started_at, result.is_ok());
-                cleanup(result.and_then(command::Txn::from_response).map(|txn| txn.0));
+                if let Some(started_at) = started_at {
+                    record_round_trip(&handle, started_at, result.is_ok());
+                }
+                cleanup(&handle, result.and_then(T::from_response));
             }
             drop(leaving);
         });
     }
 }
 
-/// Runs `txn` as a [`TrackedTxn`]. The keys in the response have no values.
+/// Runs `txn` as a [`TrackedWrite`]. The keys in the response have no values.
 pub(crate) async fn run_tracked(
     txn: Txn,
     context: &CallContext,
@@ -271,8 +269,8 @@ pub(crate) async fn run_tracked(
     let converter = Arc::new(txn.call.into_converter());
     let encoded = command.and_then(|command| encode_command(&converter.store, command));
     let shared = Arc::clone(&converter);
-    let tracked = TrackedTxn::new(&converter.store, encoded, move |result| {
-        cleanup(result.and_then(|response| shared.convert_now(response)).as_ref());
+    let tracked = TrackedWrite::new(&converter.store, encoded, move |_, result| {
+        cleanup(result.and_then(|response| shared.convert_now(response.0)).as_ref());
     });
-    converter.convert_now(tracked?.run(context).await?)
+    converter.convert_now(tracked?.of_wait_queue(None).run(context).await?.0)
 }

@@ -81,7 +81,7 @@ pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
-pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, run_tracked};
+pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, TrackedWrite, run_tracked};
 pub(crate) use cluster::{begin_stop, check_readiness, raise_format, transfer_leader, wait_ready};
 pub use cursor::Cursor;
 pub(crate) use direct_reads::{client_names, member_names};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::call::{CallContext, faulty_response};
-use super::cleanup::{KeyDeletion, TrackedTxn};
+use super::cleanup::{KeyDeletion, TrackedWrite};
 use super::encode::encode_command;
 use super::lag::is_slow;
 use super::retry::pause;
@@ -15,6 +15,7 @@ use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::mvcc::{KeyRange, Query};
+use crate::requests::command::Txn;
 use crate::requests::{read, wait};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
@@ -156,12 +157,11 @@ impl EntryOptions {
             outer.after_loss(async move { deletion.run_later() })
         });
 
-        let handle = store.clone();
         let created = key.clone();
-        let tracked = TrackedTxn::new(store, command, move |result| {
-            let deletion = |age| KeyDeletion::of_full_key(&handle, created, lease, age);
+        let tracked = TrackedWrite::new(store, command, move |store, result| {
+            let deletion = |age| KeyDeletion::of_full_key(store, created, lease, age);
             match result {
-                Ok(done) if done.succeeded => {
+                Ok(Txn(done)) if done.succeeded => {
                     deletion(KeyAge::CreatedAt(done.revision)).run_in_background();
                 }
                 // The write may have created the key, or may still create it. Delete the key later,
@@ -172,7 +172,7 @@ impl EntryOptions {
                 _ => {}
             }
         });
-        let mut done = tracked?.deleting(key.clone()).run(context).await?;
+        let Txn(mut done) = tracked?.of_wait_queue(Some(key.clone())).run(context).await?;
         if !done.succeeded {
             return Ok(None);
         }

@@ -74,8 +74,8 @@ pub use self::leases::leaving::LeavingKey;
 pub use self::leases::managed::LeaseSource;
 pub use self::leases::managed::holds::{HoldKind, WaiterKey};
 pub use self::leases::managed::{
-    LeaseInfo, LeaseOpened, LeaseOpening, LeaseState, ManagedLease, UnclaimedLease, deadline,
-    renewal_advance, warning_time,
+    LeaseInfo, LeaseOpening, LeaseState, ManagedLease, UnclaimedLease, deadline, renewal_advance,
+    warning_time,
 };
 pub use self::leases::pending_deletions::must_repeat_cleanup;
 pub use self::leases::shared::{SessionKey, SharedLease};

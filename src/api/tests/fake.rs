@@ -21,7 +21,7 @@ use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::requests::{
     Backend, BackendInfo, CallerState, ChangeWait, ControlRequest, HashResult, LeaseInfo,
-    LeaseOpened, LeaseOpening, LeaseState, Limits, LocalData, Lookup, ManagedLease, ManagedLeaseId,
+    LeaseOpening, LeaseState, Limits, LocalData, Lookup, ManagedLease, ManagedLeaseId,
     PendingDeletion, ReadRequest, Request, Response, ResponseSender, Scheduler, Submission,
     SubmitMode, TurnWaiters, TypedRequest, UnclaimedLease, WaitRequest, WriteRequest, deadline,
     read, wait, write,
@@ -391,7 +391,7 @@ impl FakeNodeState {
                     Response::Applied(self.apply(command.payload))
                 }
                 WriteRequest::KeepAlive(request) => Response::Applied(self.renew(request.lease)),
-                WriteRequest::OpenLease(open) => Response::Opened(self.open_lease(*open.opening)),
+                WriteRequest::OpenLease(open) => self.open_lease(*open.opening),
                 WriteRequest::Leave(_) => panic!("a fake node has no members"),
             },
             Request::Read(ReadRequest::Lookup(lookup)) => self.look_up(*lookup),
@@ -437,15 +437,15 @@ impl FakeNodeState {
         }
     }
 
-    fn open_lease(&mut self, opening: LeaseOpening) -> LeaseOpened {
+    fn open_lease(&mut self, opening: LeaseOpening) -> Response {
         let lease = match (opening.adopted, self.apply(opening.command.payload)) {
             (None, CommandResponse::Granted { lease, .. }) => lease,
             (Some(lease), CommandResponse::Renewed(renewed)) if renewed[0].is_some() => lease,
             (Some(lease), CommandResponse::Renewed(_)) => {
                 let rejection = Rejection::LeaseNotFound(lease);
-                return LeaseOpened::Failed(CommandResponse::Rejected(rejection));
+                return Response::Applied(CommandResponse::Rejected(rejection));
             }
-            (_, response) => return LeaseOpened::Failed(response),
+            (_, response) => return Response::Applied(response),
         };
         let stored @ Lease { granted_at, ttl, .. } = self.machine.leases().get(lease).unwrap();
         let scope = &stored.scope;
@@ -464,7 +464,7 @@ impl FakeNodeState {
             &self.caller_state.holders,
         ));
         self.managed_leases.push(Arc::clone(&managed));
-        LeaseOpened::Managed(UnclaimedLease::new(managed, crate::requests::LeaseSource::Granted))
+        Response::Opened(UnclaimedLease::new(managed, crate::requests::LeaseSource::Granted))
     }
 
     fn lease_info(&self, id: LeaseId, filter: &LeaseFilter) -> Option<LeaseInfo> {

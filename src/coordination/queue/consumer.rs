@@ -13,14 +13,14 @@ use super::claim_watch::ClaimWatch;
 use super::failure_log::FailureLog;
 use super::job::{ClaimOwner, HeldClaim, Job};
 use super::{Queue, metadata, millis};
-use crate::api::call::{CallContext, PlainCall, faulty_response, on_response};
+use crate::api::call::{CallContext, faulty_response};
 use crate::api::encode::encode_command;
-use crate::api::{SessionRef, Store, map_missing_lease};
+use crate::api::{SessionRef, Store, TrackedWrite, map_missing_lease};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::error::{Result, WriteOutcome};
 use crate::requests::command::Claimed;
-use crate::requests::{ResponseValue, wait};
+use crate::requests::wait;
 use crate::state_machine::Command;
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck, SlotOffer};
 
@@ -122,17 +122,24 @@ impl Consumer {
             let unclaim = Command::Job(command.unclaim());
             outer.after_loss(async move { store.write_after_pending(unclaim) })
         });
-        let mut pending = PendingClaim::new(store, command)?;
+        let tag = command.tag;
+        let unclaim = (max_jobs > 0).then(|| Command::Job(command.unclaim()));
+        let write = TrackedWrite::new(store, encode_command(store, command), |store, result| {
+            if let Some(unclaim) = unclaim {
+                release(store, unclaim, result);
+            }
+        })?;
         let sent_at = store.now();
-        let result = pending.complete(&self.context).await;
+        let result = write.run(&self.context).await;
         let elapsed = store.now().since(sent_at);
         match &result {
             Ok(Claimed(claimed)) => self.batch_limit.lock().on_batch(claimed.job_bytes(), elapsed),
             Err(_) => self.batch_limit.lock().on_failure(),
         }
-        let batch = self.receive(result.map_err(map_missing_lease)?, max_jobs)?;
-        pending.unclaim = None;
-        Ok(batch)
+        self.receive(result.map_err(map_missing_lease)?, max_jobs).inspect_err(|_| {
+            let command = ClaimCommand { tag, ..self.template.clone() };
+            store.write_in_background(Command::Job(command.unclaim()));
+        })
     }
 
     /// Waits until this worker has received jobs after a revision, or its slots have changed.
@@ -223,63 +230,15 @@ impl ReceivedJob {
     }
 }
 
-/// The write that claims jobs. Dropping this value releases them, unless the caller has cleared
-/// `unclaim`.
-struct PendingClaim {
-    call: PlainCall<Claimed>,
-    /// The command that releases the claim, or `None` if there is no claim to release.
-    unclaim: Option<Command>,
-    /// Whether the response has arrived, and contains a job.
-    has_claimed: bool,
-}
-
-impl PendingClaim {
-    fn new(store: &Store, command: ClaimCommand) -> Result<Self> {
-        let unclaim = (command.max_jobs > 0).then(|| Command::Job(command.unclaim()));
-        let call = PlainCall::plain(store, encode_command(store, command)?);
-        Ok(Self { call, unclaim, has_claimed: false })
-    }
-
-    async fn complete(&mut self, context: &CallContext) -> Result<Claimed> {
-        let result = self.call.complete(context).await;
-        self.has_claimed = has_claimed(&result);
-        if !self.has_claimed
-            && let Some(unclaim) = self.unclaim.take()
-        {
-            release(self.call.store(), unclaim, &result);
-        }
-        result
-    }
-}
-
-impl Drop for PendingClaim {
-    fn drop(&mut self) {
-        let Some(unclaim) = self.unclaim.take() else { return };
-        let store = self.call.store().clone();
-        if self.has_claimed {
-            store.write_in_background(unclaim);
-        } else if let Some(receiver) = self.call.take_receiver() {
-            on_response(self.call.store(), receiver, move |result| {
-                // A backend that has ended no longer renews the lease, so the claim expires.
-                let Ok(result) = result else { return };
-                release(&store, unclaim, &result.and_then(Claimed::from_response));
-            });
-        }
-    }
-}
-
-fn has_claimed(result: &Result<Claimed>) -> bool {
-    matches!(result, Ok(Claimed(claimed)) if !claimed.jobs.is_empty())
-}
-
 /// Releases the claim that a write has made, or may still make.
-fn release(store: &Store, unclaim: Command, result: &Result<Claimed>) {
+fn release(store: &Store, unclaim: Command, result: Result<Claimed>) {
     match result {
-        _ if has_claimed(result) => store.write_in_background(unclaim),
-        Ok(_) => {}
-        Err(error) if error.outcome() == WriteOutcome::NotApplied => {}
+        Ok(Claimed(claimed)) if !claimed.jobs.is_empty() => store.write_in_background(unclaim),
         // The claim may still be applied, so submit the release only after the claim can no longer
         // take effect.
-        Err(_) => store.write_after_pending(unclaim),
+        Err(error) if error.outcome() != WriteOutcome::NotApplied => {
+            store.write_after_pending(unclaim);
+        }
+        Ok(_) | Err(_) => {}
     }
 }

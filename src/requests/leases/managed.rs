@@ -29,7 +29,7 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
-use crate::state_machine::{CommandResponse, EncodedCommand, LeaseKeys};
+use crate::state_machine::{EncodedCommand, LeaseKeys};
 
 pub mod holds;
 #[cfg(test)]
@@ -84,14 +84,6 @@ impl LeaseOpening {
     pub fn take(&mut self) -> Self {
         Self { command: self.command.take(), scope: std::mem::take(&mut self.scope), ..*self }
     }
-}
-
-/// The result of a [`LeaseOpening`].
-#[derive(Debug)]
-pub enum LeaseOpened {
-    Managed(UnclaimedLease),
-    /// The grant or the renewal failed with this response.
-    Failed(CommandResponse),
 }
 
 /// The state of a lease.

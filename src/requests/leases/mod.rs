@@ -35,7 +35,7 @@ use crate::base::ids::{Index, LeaseId};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::requests::{
-    HolderState, LeaseOpened, LeaseOpening, ManagedLease, Response, UnclaimedLease, closing_error,
+    HolderState, LeaseOpening, ManagedLease, Response, UnclaimedLease, closing_error,
 };
 use crate::state_machine::lease::LeaseTerms;
 use crate::state_machine::{Command, CommandResponse, EncodedCommand, MAX_RENEWALS, Rejection};
@@ -375,9 +375,7 @@ impl LeaseAgent {
                         }
                         Response::Failed(closing_error().with_unknown_outcome())
                     }
-                    Response::Applied(response) => {
-                        Response::Opened(self.manage(response, *opening, requested_at))
-                    }
+                    Response::Applied(response) => self.manage(response, *opening, requested_at),
                     other => other,
                 };
                 cx.respond(caller, response);
@@ -391,7 +389,7 @@ impl LeaseAgent {
         response: CommandResponse,
         LeaseOpening { adopted, scope, is_tied, may_have_key, renewal_advance, .. }: LeaseOpening,
         requested_at: Instant,
-    ) -> LeaseOpened {
+    ) -> Response {
         let (id, terms) = match (response, adopted) {
             (CommandResponse::Granted { lease, ttl, granted_at }, None) => {
                 (lease, Some(LeaseTerms { ttl, granted_at, scope, is_tied }))
@@ -399,10 +397,10 @@ impl LeaseAgent {
             (CommandResponse::Renewed(mut renewed), Some(lease)) => {
                 (lease, renewed.pop().flatten())
             }
-            (response, _) => return LeaseOpened::Failed(response),
+            (response, _) => return Response::Applied(response),
         };
         let Some(terms) = terms else {
-            return LeaseOpened::Failed(CommandResponse::Rejected(Rejection::LeaseNotFound(id)));
+            return Response::Applied(CommandResponse::Rejected(Rejection::LeaseNotFound(id)));
         };
         let managed = self.managed.add(id, terms, requested_at, renewal_advance, &self.holders);
         let source = match adopted {
@@ -410,7 +408,7 @@ impl LeaseAgent {
             None if may_have_key => LeaseSource::GrantedWithKey,
             None => LeaseSource::Granted,
         };
-        LeaseOpened::Managed(UnclaimedLease::new(managed, source))
+        Response::Opened(UnclaimedLease::new(managed, source))
     }
 
     /// Completes each renewal of a batched write with its own result. Skips renewals that have

@@ -12,7 +12,7 @@ use crate::base::format::Format;
 use crate::base::ids::{Index, LeaseId, NodeId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValue;
-use crate::requests::{LeaseOpened, UnclaimedLease};
+use crate::requests::UnclaimedLease;
 use crate::state_machine::lease::LeaseTerms;
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, JobCommand, JobResponse};
 use crate::state_machine::txn::{DeleteCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
@@ -155,10 +155,7 @@ impl ResponseValue for Written {
 impl ResponseValue for UnclaimedLease {
     fn from_response(response: Response) -> Result<Self> {
         match response {
-            Response::Opened(LeaseOpened::Managed(lease)) => Ok(lease),
-            Response::Opened(LeaseOpened::Failed(failed)) => {
-                Err(write_error(Response::Applied(failed)))
-            }
+            Response::Opened(lease) => Ok(lease),
             other => Err(write_error(other)),
         }
     }

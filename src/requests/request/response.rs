@@ -8,7 +8,7 @@ use crate::base::members::MemberList;
 use crate::base::vec_map::VecMap;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, KeyValues};
-use crate::requests::{LeaseOpened, LeaseState};
+use crate::requests::{LeaseState, UnclaimedLease};
 use crate::state_machine::lease::LeasePage;
 use crate::state_machine::queue::HandedJobs;
 use crate::state_machine::txn::TxnCommandResponse;
@@ -21,7 +21,7 @@ pub enum Response {
     Failed(Error),
     Done,
     Applied(CommandResponse),
-    Opened(LeaseOpened),
+    Opened(UnclaimedLease),
     Members(Box<MemberList>),
     Values(Vec<KeyValue>),
     Lease(LeaseState),

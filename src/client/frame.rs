@@ -44,8 +44,6 @@ pub(super) const MAX_WAIT_BYTES: usize = 16 << 20;
 pub(super) const WAIT_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// The number of clients that a member reports while only other members have room for data.
-///
-/// A client that does not know this value takes the member for the busiest, and avoids it too.
 pub(super) const NO_ROOM: u64 = u64::MAX;
 
 /// A frame from a client to a member. The client chooses each `id`. Ids are below 2^63 and never

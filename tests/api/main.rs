@@ -63,6 +63,7 @@ mod members;
 mod message_sizes;
 mod misleading_errors;
 mod names;
+mod old_clients;
 mod operations;
 mod ordinary_code;
 mod readiness;

@@ -4,7 +4,8 @@
 The rollout has default settings and must keep the format, and one member then returns to the old build.
 After its second upgrade, `--min-format` must raise a new format, and the old build must then refuse
 a directory. No acknowledged write and no lease may be lost, and no state check may fail. Finally, the
-new build restores a backup of the old build in each format, and each build serves the other's client.
+new build restores a backup of the old build in each format, and each build serves the other's client,
+except that a client of the first release must show a refusal.
 
 Each folder has the programs `quorate-etcd` and `compatibility`. `.ci/check-upgrade` builds them.
 """
@@ -15,6 +16,7 @@ import http.client
 import itertools
 import json
 import ssl
+import subprocess
 import threading
 from pathlib import Path
 
@@ -23,6 +25,7 @@ from cluster import (
     Cluster,
     eventually,
     expect,
+    expect_error,
     expect_in,
     free_port,
     http_request,
@@ -34,6 +37,7 @@ from packages import run
 WRITES_PER_STEP = 100
 STATE_CHECKS = {"corrupt-check-time": "1s"}
 RAISED = "the cluster format has risen"
+REFUSAL = "the client is too old"
 
 
 def encoded(text):
@@ -114,8 +118,13 @@ class Upgrade:
         self.wait_for_writes()
 
 
-def newest_format(build):
+def newest_format(build: Path) -> int:
     return int(run(build / "compatibility", "format"))
+
+
+def is_client_served(build: Path) -> bool:
+    """Returns whether new members serve the clients and the CLI of a build."""
+    return newest_format(build) >= 2
 
 
 def upgrade_all_members_and_keep_the_format(upgrade):
@@ -154,7 +163,7 @@ def no_state_check_has_failed(upgrade):
         expect([line for line in log.splitlines() if "differ" in line], [])
 
 
-def an_old_backup_and_the_clients_of_both_builds_work(upgrade):
+def an_old_backup_opens_and_clients_work_or_are_refused(upgrade):
     folder = upgrade.cluster.folder
     backup = folder / "backup"
     run(upgrade.old / "compatibility", "backup", folder / "source", backup, timeout=60)
@@ -164,7 +173,13 @@ def an_old_backup_and_the_clients_of_both_builds_work(upgrade):
         serve = [server / "compatibility", "serve", folder / name, backup, address, *max_format]
         upgrade.cluster.spawn(serve, f"{name}.log")
         eventually(lambda: expect_in("serving", (folder / f"{name}.log").read_text()))
-        run(client / "compatibility", "client", address, timeout=60)
+        command = [client / "compatibility", "client", address]
+        if is_client_served(client):
+            run(*command, timeout=60)
+        else:
+            error = expect_error(subprocess.CalledProcessError,
+                                 lambda: run(*command, stderr=subprocess.PIPE, timeout=60))
+            expect_in(REFUSAL, error.stderr)
 
     check("old-client", upgrade.new, upgrade.old)
     check("old-client-old-format", upgrade.new, upgrade.old, newest_format(upgrade.old))
@@ -191,7 +206,7 @@ def main():
         parser.error("the new build has an older format than the old build")
     steps = [upgrade_all_members_and_keep_the_format, roll_one_member_back,
              upgrade_it_again_and_raise_the_format, no_write_and_no_lease_is_lost,
-             no_state_check_has_failed, an_old_backup_and_the_clients_of_both_builds_work]
+             no_state_check_has_failed, an_old_backup_opens_and_clients_work_or_are_refused]
     if newest_format(builds.new) > newest_format(builds.old):
         steps.append(the_old_build_refuses_a_directory)
     with Cluster(builds.old / "quorate-etcd") as cluster:

@@ -93,9 +93,8 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn summary(&self) -> Result<NodeSummary> {
-        match_reply!(receive_with_versions(&self.start(&AdminRequest::Summary)?)?, {
+        match_reply!(receive(&self.start(&AdminRequest::Summary)?)?, {
             AdminReply::Summary(summary) => Ok(*summary),
-            AdminReply::Failed(error) => Err(error),
         })
     }
 
@@ -106,13 +105,12 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn overview(&self) -> Result<Overview> {
-        match_reply!(receive_with_versions(&self.start(&AdminRequest::Overview)?)?, {
+        match_reply!(receive(&self.start(&AdminRequest::Overview)?)?, {
             AdminReply::Overview(overview) if overview.clients.is_empty() => Ok(*overview),
             // The encoding of an overview lacks the versions of the connections.
             AdminReply::Overview(overview) => {
                 Ok(Overview { clients: self.clients()?, ..*overview })
             }
-            AdminReply::Failed(error) => Err(error),
         })
     }
 
@@ -134,11 +132,9 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn list(&self, list: OverviewList) -> Result<Overview> {
-        match_reply!(receive_with_versions(&self.start(&AdminRequest::List(list))?)?, {
-            AdminReply::Overview(overview) => Ok(*overview),
-            // Every list is valid, so the node does not know the request or the list.
-            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => self.overview(),
-            AdminReply::Failed(error) => Err(error),
+        match_reply!(self.ask_if_known(&AdminRequest::List(list))?, {
+            Some(AdminReply::Overview(overview)) => Ok(*overview),
+            None => self.overview(),
         })
     }
 
@@ -148,22 +144,14 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn clients(&self) -> Result<Vec<ClientSummary>> {
-        match_reply!(self.start(&AdminRequest::ClientsWithVersions)?.receive()?, {
-            AdminReply::ClientsWithVersions { clients, versions } => {
+        match_reply!(self.ask_if_known(&AdminRequest::ClientsWithVersions)?, {
+            Some(AdminReply::ClientsWithVersions { clients, versions }) => {
                 let complete = |(client, versions)| ClientSummary { versions, ..client };
                 Ok(clients.into_iter().zip(versions).map(complete).collect())
             }
-            // The request has no argument, so the node does not know it.
-            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => {
-                self.clients_without_versions()
-            }
-            AdminReply::Failed(error) => Err(error),
-        })
-    }
-
-    fn clients_without_versions(&self) -> Result<Vec<ClientSummary>> {
-        match_reply!(receive(&self.start(&AdminRequest::Clients)?)?, {
-            AdminReply::Clients(clients) => Ok(clients),
+            None => match_reply!(receive(&self.start(&AdminRequest::Clients)?)?, {
+                AdminReply::Clients(clients) => Ok(clients),
+            }),
         })
     }
 
@@ -178,14 +166,12 @@ impl Admin {
     /// - [`Config`](ErrorKind::Config) if the node has no port for a dashboard, or if it runs a
     ///   release whose dashboard has no secret.
     pub fn dashboard_url(&self) -> Result<String> {
-        match_reply!(self.start(&AdminRequest::DashboardUrl)?.receive()?, {
-            AdminReply::DashboardUrl(url) => Ok(url),
-            // The request has no argument, so only the request itself can be invalid.
-            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => {
+        match_reply!(self.ask_if_known(&AdminRequest::DashboardUrl)?, {
+            Some(AdminReply::DashboardUrl(url)) => Ok(url),
+            None => {
                 let text = "the member runs an older release: its log has the address";
                 Err(Error::new(ErrorKind::Config, text))
             }
-            AdminReply::Failed(error) => Err(error),
         })
     }
 
@@ -326,11 +312,9 @@ impl Admin {
     ///
     /// The errors of [`Admin`].
     pub fn format_rise(&self) -> Result<Option<FormatRise>> {
-        match_reply!(self.start(&AdminRequest::FormatRise)?.receive()?, {
-            AdminReply::FormatRise(rise) => Ok(rise),
-            // The request has no argument, so only the request itself can be invalid.
-            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => Ok(None),
-            AdminReply::Failed(error) => Err(error),
+        match_reply!(self.ask_if_known(&AdminRequest::FormatRise)?, {
+            Some(AdminReply::FormatRise(rise)) => Ok(rise),
+            None => Ok(None),
         })
     }
 
@@ -345,6 +329,17 @@ impl Admin {
 
     fn start_bootstrap(&self, upload_bytes: Option<u64>) -> Result<Pipe> {
         self.start(&AdminRequest::Bootstrap { upload_bytes, above_revision: self.above_revision })
+    }
+
+    /// Returns the reply to a request, or `None` if the release of the node does not know it.
+    ///
+    /// The request must have no argument that can be invalid.
+    fn ask_if_known(&self, request: &AdminRequest) -> Result<Option<AdminReply>> {
+        match receive_with_versions(&self.start(request)?)? {
+            AdminReply::Failed(error) if error.kind() == ErrorKind::Invalid => Ok(None),
+            AdminReply::Failed(error) => Err(error),
+            reply => Ok(Some(reply)),
+        }
     }
 
     /// Opens a link, and sends the request once the node has accepted the link.
@@ -376,7 +371,7 @@ fn write_failed(error: std::io::Error) -> Error {
 }
 
 fn receive(pipe: &Pipe) -> Result<AdminReply> {
-    match pipe.receive()? {
+    match receive_with_versions(pipe)? {
         AdminReply::Failed(error) => Err(error),
         reply => Ok(reply),
     }
@@ -398,7 +393,7 @@ impl fmt::Debug for Admin {
     }
 }
 
-/// Receives a reply that can contain a summary, and completes the summary with the versions.
+/// Receives a reply, and completes its summary, if it has one, with the versions.
 fn receive_with_versions(pipe: &Pipe) -> Result<AdminReply> {
     let (client_versions, mut reply) = match pipe.receive()? {
         AdminReply::ClientVersions(versions) => (versions, pipe.receive()?),

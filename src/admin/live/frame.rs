@@ -10,8 +10,6 @@
 //!                            ◄────────  results, and then Done or Failed
 //! ```
 
-use std::fmt;
-
 use bytes::Bytes;
 
 use super::{ClientSummary, ClientVersion, ConnectionVersion, NodeSummary, Overview, OverviewList};
@@ -72,40 +70,25 @@ impl_encode!(enum AdminRequest {
 });
 
 impl AdminRequest {
-    pub(super) fn needs_administration(&self) -> bool {
-        !matches!(
-            self,
-            Self::Summary
-                | Self::Overview
-                | Self::List(_)
-                | Self::Query(_)
-                | Self::Clients
-                | Self::ClientsWithVersions
-                | Self::FormatRise
-        )
-    }
-}
-
-/// Describes the request as a verb phrase that fits after "The client may not".
-impl fmt::Display for AdminRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
+    /// Describes a request that needs the right to administer, to follow "The client may not".
+    pub(super) fn restricted_action(&self) -> Option<String> {
+        Some(match self {
             Self::Summary
             | Self::Overview
             | Self::List(_)
             | Self::Query(_)
             | Self::Clients
             | Self::ClientsWithVersions
-            | Self::FormatRise => f.write_str("inspect the node"),
-            Self::Backup | Self::Salvage => f.write_str("make a backup"),
-            Self::Bootstrap { upload_bytes: None, .. } => f.write_str("bootstrap a cluster"),
-            Self::Bootstrap { .. } => f.write_str("bootstrap a cluster from a backup"),
-            Self::DashboardUrl => f.write_str("get the address of the dashboard"),
-            Self::RaiseFormat(format) => write!(f, "raise the format to {format}"),
-            Self::RemoveMember(id) => write!(f, "remove the member {id}"),
-            Self::SetVoters(count) => write!(f, "set the number of voters to {count}"),
-            Self::TransferLeader(id) => write!(f, "transfer the Raft leadership to {id}"),
-        }
+            | Self::FormatRise => return None,
+            Self::Backup | Self::Salvage => "make a backup".into(),
+            Self::Bootstrap { upload_bytes: None, .. } => "bootstrap a cluster".into(),
+            Self::Bootstrap { .. } => "bootstrap a cluster from a backup".into(),
+            Self::DashboardUrl => "get the address of the dashboard".into(),
+            Self::RaiseFormat(format) => format!("raise the format to {format}"),
+            Self::RemoveMember(id) => format!("remove the member {id}"),
+            Self::SetVoters(count) => format!("set the number of voters to {count}"),
+            Self::TransferLeader(id) => format!("transfer the Raft leadership to {id}"),
+        })
     }
 }
 
@@ -125,7 +108,7 @@ pub(super) enum AdminReply {
     },
     Clients(Vec<ClientSummary>),
     DashboardUrl(String),
-    /// Can precede a summary or an overview, if the administrator supports format 2.
+    /// Precedes a summary or an overview. A member of an earlier release can omit it.
     ClientVersions(Vec<ClientVersion>),
     ClientsWithVersions {
         clients: Vec<ClientSummary>,

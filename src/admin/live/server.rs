@@ -17,7 +17,6 @@ use crate::admin::stopped::{Rescue, StateQuery, StateRow, salvage};
 use crate::api::{
     Bootstrap, Members, Store, bootstrap, check_above_revision, raise_format, transfer_leader,
 };
-use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
 use crate::base::sync::Mutex;
@@ -56,23 +55,11 @@ impl AdminServer {
     }
 
     /// Returns the work for the request that has arrived in `pipe`, or refuses the request.
-    fn start_call(
-        self,
-        client: Bytes,
-        restricted: Store,
-        formats: FormatRange,
-        pipe: Pipe,
-    ) -> Option<BlockingCall<()>> {
+    fn start_call(self, client: Bytes, restricted: Store, pipe: Pipe) -> Option<BlockingCall<()>> {
         match self.take_slot(&client, restricted.scope().may_administer()) {
             Ok(slot) => {
-                let call = AdminCall {
-                    monitor: self.monitor,
-                    client,
-                    restricted,
-                    formats,
-                    _slot: slot,
-                    pipe,
-                };
+                let call =
+                    AdminCall { monitor: self.monitor, client, restricted, _slot: slot, pipe };
                 Some(BlockingCall::new(move || call.serve()))
             }
             Err(error) => {
@@ -105,13 +92,7 @@ impl AdminServer {
 }
 
 impl AdminAcceptor for AdminServer {
-    fn accept(
-        &self,
-        name: &Bytes,
-        store: &Store,
-        formats: FormatRange,
-        mut stream: LinkStream,
-    ) -> Box<dyn LinkEnd> {
+    fn accept(&self, name: &Bytes, store: &Store, mut stream: LinkStream) -> Box<dyn LinkEnd> {
         let message = MemberMessage::Reply { id: 0, response: Response::Done };
         let frame = MemberFrame { term: Term::default(), revision: Revision::default(), message };
         stream.send(Lane::Bulk, &frame);
@@ -123,7 +104,7 @@ impl AdminAcceptor for AdminServer {
         let server = self.clone();
         let client = name.clone();
         let restricted = store.clone();
-        link.start = Some(Box::new(move || server.start_call(client, restricted, formats, pipe)));
+        link.start = Some(Box::new(move || server.start_call(client, restricted, pipe)));
         Box::new(link)
     }
 }
@@ -134,8 +115,6 @@ struct AdminCall {
     client: Bytes,
     /// A store handle that is restricted to the client's access rights.
     restricted: Store,
-    /// The formats that the program of the client supports.
-    formats: FormatRange,
     _slot: CallSlot,
     pipe: Pipe,
 }
@@ -150,8 +129,7 @@ impl AdminCall {
     fn run(&self, request: AdminRequest) -> Result<AdminReply> {
         let node = &self.monitor.node;
         let store = self.monitor.node.store();
-        if request.needs_administration() {
-            let action = request.to_string();
+        if let Some(action) = request.restricted_action() {
             self.restricted.scope().check_administration(&action)?;
             log_administration(&store, &self.client, action);
         }
@@ -160,7 +138,7 @@ impl AdminCall {
         match request {
             AdminRequest::Summary => {
                 let summary = NodeSummary::new(&self.monitor, &self.restricted)?;
-                self.send_client_versions(&summary)?;
+                self.pipe.send(&AdminReply::ClientVersions(summary.client_versions.clone()))?;
                 return Ok(AdminReply::Summary(Box::new(summary)));
             }
             AdminRequest::Overview => return self.overview(ScanLimits::COMPLETE),
@@ -217,15 +195,8 @@ impl AdminCall {
 
     fn overview(&self, limits: ScanLimits) -> Result<AdminReply> {
         let overview = scan(&self.monitor, limits, &self.restricted)?;
-        self.send_client_versions(&overview.node)?;
+        self.pipe.send(&AdminReply::ClientVersions(overview.node.client_versions.clone()))?;
         Ok(AdminReply::Overview(Box::new(overview)))
-    }
-
-    fn send_client_versions(&self, summary: &NodeSummary) -> Result<()> {
-        if summary.client_versions.is_empty() || !self.formats.contains(Format::SECOND) {
-            return Ok(());
-        }
-        self.pipe.send(&AdminReply::ClientVersions(summary.client_versions.clone()))
     }
 
     fn query(&self, query: &StateQuery) -> Result<()> {

@@ -149,7 +149,8 @@ impl NodeSummary {
         })
     }
 
-    /// Fills in the fields that the encoding leaves out, because the first release lacks them.
+    /// Fills in the fields that the encoding leaves out, because members of the first release
+    /// lack them and the CLI of the second release expects that encoding.
     pub(super) fn add_versions(&mut self, client_versions: Vec<ClientVersion>) {
         self.client_versions = client_versions;
         for member in &mut self.members {

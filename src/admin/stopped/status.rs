@@ -277,7 +277,7 @@ impl_encode!(struct StateStatus {
     format, applied, revision, compacted, keys, leases, live_bytes, history_bytes, members
 });
 
-/// Both versions share one field, as in the state, so the first release can decode the member.
+/// Both versions share one field, as in the state. The CLI of the second release reads them there.
 impl Encode for StoredMember {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         self.id.encode_to(out);

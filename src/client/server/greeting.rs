@@ -26,13 +26,13 @@ impl ServedClient {
         formats: FormatRange,
         stream: &mut LinkStream,
     ) -> Result<Box<dyn LinkEnd>> {
-        link_format(self.store.info().format, self.store.backend_limits().formats, formats)?;
+        check_release(formats)?;
         let admin = self
             .server
             .admin
             .as_ref()
             .ok_or_else(|| Error::denied("this server does not accept administrators"))?;
-        Ok(admin.accept(&self.name, &self.store, formats, std::mem::take(stream)))
+        Ok(admin.accept(&self.name, &self.store, std::mem::take(stream)))
     }
 
     /// Waits until this member can serve a client that has seen the revision `seen` of `cluster`.
@@ -53,6 +53,7 @@ impl ServedClient {
             );
             return Err(Error::new(ErrorKind::Foreign, text));
         }
+        check_release(formats)?;
         self.store.check_open()?;
         self.server.backend.check_readable()?;
         let before = self.store.info();
@@ -78,7 +79,7 @@ impl ServedClient {
             return Err(Error::new(ErrorKind::Foreign, text));
         }
 
-        let format = link_format(info.format, limits.formats, formats)?;
+        let format = info.format.min(formats.newest());
         self.presence.lock().report_connection();
         let BackendInfo { cluster, member, .. } = info;
         let clients = self.server.reported_clients();
@@ -91,16 +92,14 @@ impl ServedClient {
     }
 }
 
-/// Chooses a link's format: the cluster's format, or the client's newest one if that is older.
-fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Result<Format> {
-    let format = cluster.min(client.newest());
-    if member.contains(format) && client.contains(format) {
-        return Ok(format);
+/// Fails for a client or a CLI of the first release, whatever the format of the cluster.
+fn check_release(formats: FormatRange) -> Result<()> {
+    if formats.contains(Format::SECOND) {
+        return Ok(());
     }
-    let older = if format < cluster { "the client" } else { "the members" };
     let text = format!(
-        "the client supports {client}, but the cluster has format {cluster}, and the member \
-         supports {member}: upgrade {older}"
+        "the client is too old: it supports {formats}, but the member serves only clients that \
+         support format 2: build the client with a newer release of quorate, or upgrade the CLI"
     );
     Err(Error::new(ErrorKind::UnsupportedFormat, text))
 }

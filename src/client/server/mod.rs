@@ -27,7 +27,6 @@ use super::{Link, LinkEnd, LinkStream};
 use crate::api::call::Steps;
 use crate::api::{Access, Store};
 use crate::base::application_code::log_event;
-use crate::base::format::FormatRange;
 use crate::base::ids::Index;
 use crate::base::members::MAX_NAME_BYTES;
 use crate::base::sync::Mutex;
@@ -73,14 +72,8 @@ pub struct ClientServer {
 pub(crate) trait AdminAcceptor: Send + Sync {
     /// Returns the `LinkEnd` that takes over `stream`.
     ///
-    /// `store` allows only the access that the client `name` has. The client supports `formats`.
-    fn accept(
-        &self,
-        name: &Bytes,
-        store: &Store,
-        formats: FormatRange,
-        stream: LinkStream,
-    ) -> Box<dyn LinkEnd>;
+    /// `store` allows only the access that the client `name` has.
+    fn accept(&self, name: &Bytes, store: &Store, stream: LinkStream) -> Box<dyn LinkEnd>;
 }
 
 /// Logs that the client `name` performs the administrative `action` on `store`'s node.

@@ -75,7 +75,6 @@ fn lookups() -> Vec<Request> {
         wait::Job { queue: "queue".into(), lease: LeaseId::default() }.into(),
         read::Clock.into(),
         read::ClientNames { keys: vec!["key".into()] }.into(),
-        wait::StandingClaim { claim: "claim".into() }.into(),
         read::CurrentTurn { query: turn(None, EntryRole::Waiter) }.into(),
         wait::NextTurn { query: turn(Some(EARLIER), EntryRole::Candidate(1)) }.into(),
         wait::NextTurn { query: turn(Some(EARLIER), EntryRole::Leader(2)) }.into(),
@@ -127,7 +126,10 @@ fn the_frames_of_a_client_match_their_fixture() {
         lookup(None),
         ClientFrame::Administer { formats },
     ];
-    frames.extend(lookups().iter().map(|sample| lookup(encode_lookup(sample))));
+    let mut lookups = Vec::from_iter(lookups().iter().map(encode_lookup));
+    // Only clients of the first release sent tag 13. Its sample stays, so the fixture stays frozen.
+    lookups.insert(12, Some(b"\x0d\x05claim"[..].into()));
+    frames.extend(lookups.into_iter().map(lookup));
     let encode = |frame: &ClientFrame| {
         assert_eq!(ClientFrame::decode(frame.encode()).as_ref(), Ok(frame));
         let is_write = matches!(frame, ClientFrame::Write(_) | ClientFrame::TryWrite(_));

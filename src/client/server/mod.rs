@@ -193,7 +193,6 @@ impl ClientServer {
         let owns_all_leases = access.owns_all_leases();
         let restricted = self.shared.store.restricted(access.of_client(name.clone()));
         let now = self.shared.store.now();
-        let changed = Arc::default();
         Link::new(MemberLink::new(ServedClient {
             address: address.bytes().take(MAX_CLIENT_ADDRESS_BYTES).collect(),
             version: LinkVersion::default(),
@@ -208,8 +207,7 @@ impl ClientServer {
             workers: Mutex::default(),
             ponged_at: Mutex::new(now),
             pins: Mutex::default(),
-            large_request: Reservation::new(&self.shared.request_pool, &changed, now),
-            large_response: Reservation::new(&self.shared.response_pool, &changed, now),
+            large_response: Reservation::new(&self.shared.response_pool, &Arc::default(), now),
         }))
     }
 
@@ -252,7 +250,6 @@ struct ServedClient {
     ponged_at: Mutex<Instant>,
     presence: Mutex<LinkPresence>,
     pins: Mutex<Vec<lookups::KeptPin>>,
-    large_request: Arc<Reservation>,
     large_response: Arc<Reservation>,
 }
 

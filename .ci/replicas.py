@@ -11,7 +11,7 @@ import tempfile
 import urllib.parse
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import packages
 from cluster import TARGET, eventually, expect, free_port
@@ -48,7 +48,9 @@ class Processes(contextlib.ExitStack):
         for log in sorted(self.folder.glob("*.log")) if failure else []:
             print(f"-- {log.name}", *log.read_text().splitlines()[-20:], sep="\n")
 
-    def start(self, name, command, **options):
+    def start(
+        self, name: str, command: Sequence[str | Path], **options: Any
+    ) -> subprocess.Popen[bytes]:
         with open(self.folder / f"{name}.log", "a") as log:
             process = subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log, **options)
         self.callback(process.wait)
@@ -73,14 +75,14 @@ class Replicas:
         kinds = ["members", "clients", "probes", "dashboard", "http"]
         self.ports = {name: {kind: free_port() for kind in kinds} for name in NAMES}
         self.cli("credentials")
-        self.replicas = {}
+        self.replicas: dict[str, subprocess.Popen[bytes]] = {}
         for name in NAMES:
             self.start(name)
 
     def address(self, name: str, kind: str) -> str:
         return f"127.0.0.1:{self.ports[name][kind]}"
 
-    def client_environment(self, client):
+    def client_environment(self, client: str) -> dict[str, str]:
         return {
             "QUORATE_ENDPOINTS": ",".join(self.address(name, "clients") for name in NAMES),
             "QUORATE_CREDENTIALS": f"credentials/{client}.pem",

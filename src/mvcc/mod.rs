@@ -140,7 +140,6 @@ mod record;
 mod reserved_keys;
 mod restore;
 mod scan;
-mod schedule_index;
 mod sizes;
 mod sort;
 #[cfg(test)]
@@ -155,7 +154,6 @@ use std::sync::Arc;
 use self::compact::GcProgress;
 use self::evict::Eviction;
 use self::index::KeyIndex;
-use self::schedule_index::ScheduleIndex;
 use self::sizes::SupersededSizes;
 
 pub use self::changes::{ChangesPage, ChangesQuery, Event, EventFilter, EventKind};
@@ -174,7 +172,7 @@ pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
 pub use self::record::{MAX_PINNED_JOB_BYTES, Position, Record, RecordFields, RecordPages};
 pub use self::reserved_keys::{
-    ERROR_PART, QUEUE_KIND, RESERVED_MARKER, RESULT_PART, ReservedKeys, SCHEDULE_KIND, VALUE_PART,
+    ERROR_PART, QUEUE_KIND, RESERVED_MARKER, RESULT_PART, ReservedKeys, VALUE_PART,
     reserved_prefix_len,
 };
 pub use self::scan::RangeScan;
@@ -214,7 +212,6 @@ pub struct Mvcc {
     /// The progress of garbage collection.
     gc: GcProgress,
     eviction: Eviction,
-    schedule_index: ScheduleIndex,
     /// The total size of the evictable values that were written so far.
     written_value_bytes: u64,
     /// The memory pages in which new records are allocated.
@@ -254,7 +251,6 @@ impl Mvcc {
             written: 0,
             gc: GcProgress::default(),
             eviction: Eviction::default(),
-            schedule_index: ScheduleIndex::default(),
             written_value_bytes: 0,
             pages: RecordPages::default(),
             packed_pages: RecordPages::default(),
@@ -339,7 +335,6 @@ impl Mvcc {
         if !record.is_tombstone() {
             self.live_hash = self.live_hash.wrapping_add(record.digest());
         }
-        self.schedule_index.update(&record);
         self.index.push_to_history(record);
     }
 

@@ -12,9 +12,6 @@ pub const RESERVED_MARKER: &[u8] = b"\xffquorate/";
 /// The kind in the keys of a queue. It follows the marker.
 pub const QUEUE_KIND: &[u8] = b"queue";
 
-/// The kind in the key of a schedule. It follows the marker.
-pub const SCHEDULE_KIND: &[u8] = b"schedule";
-
 /// What follows the directory of a queue in the key of a job's value.
 pub const VALUE_PART: &[u8] = b"value/";
 
@@ -77,12 +74,8 @@ impl ReservedKeys {
 ///
 /// The state machine reads these records in each transition, and cannot wait for the disk then.
 pub(super) fn is_job_record(key: &[u8]) -> bool {
-    let Some(named) = strip_kind(key, QUEUE_KIND) else { return false };
+    let strip_kind = |len: usize| key[len..].strip_prefix(QUEUE_KIND)?.strip_prefix(b"/");
+    let Some(named) = reserved_prefix_len(key).and_then(strip_kind) else { return false };
     let part = named.splitn(2, |byte| *byte == b'/').nth(1).unwrap_or_default();
     ![VALUE_PART, ERROR_PART, RESULT_PART].iter().any(|data| part.starts_with(data))
-}
-
-/// Returns what follows the kind and its "/" in `key`, or `None` if the key is not of this kind.
-pub(super) fn strip_kind<'k>(key: &'k [u8], kind: &[u8]) -> Option<&'k [u8]> {
-    key[reserved_prefix_len(key)?..].strip_prefix(kind)?.strip_prefix(b"/")
 }

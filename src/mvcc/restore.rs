@@ -10,7 +10,6 @@ use super::index::KeyIndex;
 use super::index::leaf::RestoredKey;
 use super::index::tree::KeyTree;
 use super::record::{Position, Record};
-use super::schedule_index::ScheduleIndex;
 use super::sizes::RecordSizes;
 use super::sort::KeySorter;
 use super::{GcProgress, INITIAL_REVISION, Mvcc};
@@ -68,11 +67,10 @@ impl Mvcc {
             superseded: Vec::new(),
             live_keys: 0,
             live_hash: 0,
-            schedule_index: ScheduleIndex::default(),
             error: None,
         };
         let tree = KeyTree::from_sorted(&mut keys);
-        let KeyReader { mut superseded, live_keys, live_hash, schedule_index, error, .. } = keys;
+        let KeyReader { mut superseded, live_keys, live_hash, error, .. } = keys;
         if let Some(error) = error {
             return Err(error);
         }
@@ -81,7 +79,6 @@ impl Mvcc {
         let index = KeyIndex::restored(tree, history, sizes);
         let mut mvcc =
             Self { index: index.into(), revision, live_keys, live_hash, gc, ..Self::new() };
-        mvcc.schedule_index = schedule_index;
         superseded.sort_unstable();
         for (at, bytes) in superseded {
             mvcc.superseded.add(at, bytes);
@@ -161,7 +158,6 @@ struct KeyReader<'a, I: Iterator<Item = Record>> {
     superseded: Vec<(Revision, usize)>,
     live_keys: usize,
     live_hash: u64,
-    schedule_index: ScheduleIndex,
     error: Option<Error>,
 }
 
@@ -178,7 +174,6 @@ impl<I: Iterator<Item = Record>> Iterator for KeyReader<'_, I> {
         }
         if !key.newest().is_tombstone() {
             self.live_keys += 1;
-            self.schedule_index.update(key.newest());
             self.live_hash = self.live_hash.wrapping_add(key.newest().digest());
         }
         Some(key)

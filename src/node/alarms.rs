@@ -250,7 +250,7 @@ fn object_alarms(node: &NodeShared, driver: &Driver, readable: &RangeSet) -> Vec
     alarms.extend(name_and_count(owners, large_owner_alarm, remedy));
 
     let remedy = "list all schedules with `quorate schedules`";
-    let ahead = machine.mvcc().schedules_ahead(node.wall_clock.now());
+    let ahead = machine.schedules().ahead(node.wall_clock.now());
     let ahead = ahead.filter(|key| readable.contains(key));
     alarms.extend(name_and_count(ahead, schedule_ahead_alarm, remedy));
     let stalled = driver.stalled_schedules(readable);

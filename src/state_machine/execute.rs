@@ -156,7 +156,7 @@ impl StateMachine {
         command: Command,
     ) -> Result<CommandResponse> {
         let ProposalEntry { entry, origin, restriction, .. } = proposal;
-        let Self { mvcc, state, jobs, examined, .. } = self;
+        let Self { mvcc, state, jobs, schedules, examined, .. } = self;
         if let Err(rejection) = restriction.check(&command, state, &mvcc.view(), examined) {
             return Ok(CommandResponse::Rejected(rejection));
         }
@@ -164,7 +164,7 @@ impl StateMachine {
         let MachineState { leases, attributes, clients, .. } = state;
         command.for_each_lease(&mut |id| leases.mark_named(id));
         match command {
-            Command::Put(put) => Ok(put.apply(mvcc, leases)),
+            Command::Put(put) => Ok(put.apply(mvcc, leases, schedules)),
             Command::Delete(_) | Command::Txn(_) => self.start_proposal(proposal, client, command),
             Command::Job(job) => {
                 if let Err(rejection) = JobValidator::new(jobs).validate_single(&job, &mvcc.view())
@@ -193,7 +193,7 @@ impl StateMachine {
                 Ok(CommandResponse::Empty)
             }
             Command::ExtendedPut(put) => {
-                Ok(put.apply(mvcc, leases, entry, restriction.client_name()))
+                Ok(put.apply(mvcc, leases, schedules, entry, restriction.client_name()))
             }
             Command::Revoke { lease, granted_at, ref scope } => {
                 if leases.find_grant(lease, granted_at, scope).is_none() {
@@ -248,10 +248,10 @@ impl StateMachine {
         max_changes: usize,
         change: impl FnOnce(&mut JobStep<'_, '_>) -> T,
     ) -> T {
-        let leases = &mut self.state.leases;
+        let Self { mvcc, state: MachineState { leases, .. }, jobs, schedules, .. } = self;
         let mut detached = Vec::new();
-        let jobs = &mut JobContext { index: &mut self.jobs, now: leases.clock().now };
-        let step = &mut ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
+        let jobs = &mut JobContext { index: jobs, now: leases.clock().now };
+        let step = &mut ChangeStep::new(mvcc, leases, schedules, &mut detached, max_changes);
         change(&mut JobStep::new(step, jobs))
     }
 
@@ -355,13 +355,9 @@ impl StateMachine {
         index: Index,
     ) -> Result<CommandResponse> {
         let UnfinishedCommand { command, detached, progress, .. } = &mut unfinished;
-        let jobs = &mut JobContext { index: &mut self.jobs, now: progress.began_at };
-        let mut step = ChangeStep::new(
-            &mut self.mvcc,
-            &mut self.state.leases,
-            detached,
-            self.limits.max_changes,
-        );
+        let Self { mvcc, state: MachineState { leases, .. }, jobs, schedules, limits, .. } = self;
+        let jobs = &mut JobContext { index: jobs, now: progress.began_at };
+        let mut step = ChangeStep::new(mvcc, leases, schedules, detached, limits.max_changes);
         let response = command.run(&mut step, jobs, &self.state.attributes, &mut self.values)?;
         self.examined += step.examined();
 

@@ -91,6 +91,7 @@ pub mod reserved;
 mod response_codec;
 mod restore;
 mod restriction;
+mod schedules;
 mod state_snapshot;
 #[cfg(test)]
 mod tests;
@@ -157,6 +158,7 @@ use dedup::DedupWindows;
 use execute::ProposalEntry;
 use lease::LeaseTable;
 use queue::JobIndex;
+use schedules::ScheduleIndex;
 use txn::StubValues;
 use unfinished::{CommandProgress, UnfinishedCommand};
 
@@ -205,6 +207,7 @@ pub struct StateMachine {
     state: MachineState,
     mvcc: Mvcc,
     jobs: JobIndex,
+    schedules: ScheduleIndex,
     /// This node's id and boot.
     ///
     /// If set, `apply` skips the reads and the response of a transaction that another member or
@@ -312,6 +315,7 @@ impl StateMachine {
             state,
             mvcc,
             jobs: JobIndex::default(),
+            schedules: ScheduleIndex::default(),
             respond_to: None,
             unfinished: None,
             limits: MachineLimits::default(),
@@ -456,6 +460,7 @@ impl StateMachine {
         let state = std::mem::replace(&mut self.state, other.state);
         Self {
             jobs: std::mem::replace(&mut self.jobs, other.jobs),
+            schedules: std::mem::replace(&mut self.schedules, other.schedules),
             unfinished: std::mem::replace(&mut self.unfinished, other.unfinished),
             discarded: std::mem::take(&mut self.discarded),
             ..Self::from_parts(state, self.mvcc.replace(other.mvcc))
@@ -490,6 +495,10 @@ impl StateMachine {
 
     pub fn jobs(&self) -> &JobIndex {
         &self.jobs
+    }
+
+    pub(crate) fn schedules(&self) -> &ScheduleIndex {
+        &self.schedules
     }
 
     pub fn jobs_mut(&mut self) -> &mut JobIndex {

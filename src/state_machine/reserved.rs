@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::error::{Error, Result};
 pub use crate::mvcc::reserved_prefix_len;
-use crate::mvcc::{QUEUE_KIND, RESERVED_MARKER, SCHEDULE_KIND};
+use crate::mvcc::{QUEUE_KIND, RESERVED_MARKER};
 
 /// The kind of coordination primitive that a reserved key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl ReservedKind {
             Self::Lock => b"lock",
             Self::Queue => QUEUE_KIND,
             Self::RwLock => b"rw-lock",
-            Self::Schedule => SCHEDULE_KIND,
+            Self::Schedule => b"schedule",
             Self::Semaphore => b"semaphore",
             Self::Shards => b"shards",
         }

@@ -55,7 +55,8 @@ impl StateMachine {
             Some(Err(_)) | None => RestoreJump { indexes: FIXED_JUMP, revisions: FIXED_JUMP },
         };
         self.mvcc.skip_revisions(jump.revisions)?;
-        let mut restored = Self { mvcc: self.mvcc, jobs: self.jobs, ..Self::new(genesis) };
+        let Self { mvcc, jobs, schedules, .. } = self;
+        let mut restored = Self { mvcc, jobs, schedules, ..Self::new(genesis) };
         restored.state.format = restored.state.format.max(self.state.format);
         restored.state.leases = self.state.leases;
         restored.state.attributes = self.state.attributes;

@@ -56,8 +56,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::client_origins::ClientOrigins;
-use super::lease::{LeaseSnapshot, LeaseTable};
-use super::queue::{JobIndex, JobKey};
+use super::lease::LeaseSnapshot;
+use super::queue::JobKey;
+use super::schedules::ScheduleIndex;
 use super::wait_queues::WaitQueues;
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
 use crate::base::codec::{self, ByteReader, Encode, Malformed, decode_all};
@@ -118,12 +119,12 @@ impl SnapshotHead {
 
     /// Builds the state machine. `mvcc` must have been restored with the revisions of this head.
     pub fn restore(self, mvcc: Mvcc) -> Result<StateMachine> {
-        let Self { mut state, revision, compacted, unfinished } = self;
+        let Self { state, revision, compacted, unfinished } = self;
         if (mvcc.revision(), mvcc.compacted()) != (revision, compacted) {
             return Err(corrupt("its head does not match its history"));
         }
-        let jobs = derive_indexes(&mvcc, &mut state.leases)?;
-        let mut machine = StateMachine { jobs, ..StateMachine::from_parts(state, mvcc) };
+        let mut machine = StateMachine::from_parts(state, mvcc);
+        derive_indexes(&mut machine)?;
         if let Some(progress) = unfinished {
             machine.resume(progress)?;
         }
@@ -385,13 +386,14 @@ pub fn decode_sections(
     Ok((head.into_backup_head(), records))
 }
 
-/// Attaches the keys to their leases, and returns the index of the jobs.
-fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
-    let mut jobs = JobIndex::default();
+/// Attaches the keys to their leases, and builds the indexes of the jobs and the schedules.
+fn derive_indexes(machine: &mut StateMachine) -> Result<()> {
+    let StateMachine { mvcc, jobs, schedules, state: MachineState { leases, .. }, .. } = machine;
+    let mut schedule_records = Vec::new();
     let mut entries = Vec::new();
     let mut is_consistent = true;
-    let is_job = |key: &[u8]| JobKey::parse(key).is_some();
-    let is_indexed = |record: &Record| record.lease().get() != 0 || is_job(record.key());
+    let is_tracked = |key: &[u8]| JobKey::parse(key).is_some() || ScheduleIndex::tracks(key);
+    let is_indexed = |record: &Record| record.lease().get() != 0 || is_tracked(record.key());
     mvcc.for_each_live(is_indexed, |kv| {
         if kv.lease().is_some() {
             is_consistent &= leases.attach(kv.key(), kv.lease_or_zero());
@@ -399,11 +401,13 @@ fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
         if WaitQueues::tracks(kv.key(), kv.lease_or_zero()) {
             entries.push(kv.clone());
         }
+        schedule_records.extend(ScheduleIndex::tracks(kv.key()).then(|| kv.record().clone()));
         jobs.insert(&kv);
     });
+    schedules.restore(mvcc, schedule_records);
     leases.wait_queues = WaitQueues::restore(leases.clock().now, entries);
     let cause = "a key names a lease that does not exist or has another scope";
-    if is_consistent { Ok(jobs) } else { Err(corrupt(cause)) }
+    if is_consistent { Ok(()) } else { Err(corrupt(cause)) }
 }
 
 fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {

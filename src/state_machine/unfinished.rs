@@ -40,6 +40,7 @@ use super::command_response::{CommandResponse, Rejection};
 use super::lease::LeaseTable;
 use super::needed_values::{provide, read_whole};
 use super::queue::{JobContext, JobStep};
+use super::schedules::ScheduleIndex;
 use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, StubValues, TxnRun};
 use super::{AttributeTable, StateMachine};
 use crate::base::codec::impl_encode;
@@ -116,6 +117,7 @@ impl_encode!(enum CommandSource { 1: Entry(data), 2: ExpiredLease(lease) });
 pub(super) struct ChangeStep<'a> {
     write: WriteTxn<'a>,
     leases: &'a mut LeaseTable,
+    schedules: &'a mut ScheduleIndex,
     detached: &'a mut Vec<KeyValue>,
     /// The number of changes that the entry may still make.
     left: usize,
@@ -176,11 +178,12 @@ impl StateMachine {
         self.state.leases.wait_queues.begin_command();
         for repeated in 0..progress.steps {
             self.read_step_values(&command, max_changes)?;
-            let leases = &mut self.state.leases;
-            let mut step = ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
+            let Self { mvcc, state, schedules, .. } = self;
+            let leases = &mut state.leases;
+            let mut step = ChangeStep::new(mvcc, leases, schedules, &mut detached, max_changes);
             step.is_repeated = true;
             let jobs = &mut JobContext { index: &mut self.jobs, now: progress.began_at };
-            if command.run(&mut step, jobs, &self.state.attributes, &mut self.values)?.is_some() {
+            if command.run(&mut step, jobs, &state.attributes, &mut self.values)?.is_some() {
                 let cause = format!("unfinished after {} steps (limit {repeated})", progress.steps);
                 return Err(invalid(&cause));
             }
@@ -277,6 +280,7 @@ impl<'a> ChangeStep<'a> {
     pub(super) fn new(
         mvcc: &'a mut Mvcc,
         leases: &'a mut LeaseTable,
+        schedules: &'a mut ScheduleIndex,
         detached: &'a mut Vec<KeyValue>,
         max_changes: usize,
     ) -> Self {
@@ -284,6 +288,7 @@ impl<'a> ChangeStep<'a> {
         Self {
             write: mvcc.begin(),
             leases,
+            schedules,
             detached,
             left: max_changes,
             max_keys,
@@ -364,6 +369,7 @@ impl<'a> ChangeStep<'a> {
     /// Puts a key, attaches it to the lease, and returns its previous version.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) -> Option<KeyValue> {
         let before = self.write.put(key, value, lease);
+        self.schedules.update(key, Some(value));
         self.left = self.left.saturating_sub(1);
         self.leases.update_attachment(key, lease, self.write.revision(), before.as_ref());
         if let Some(before) = before.as_ref().filter(|before| before.lease().is_some()) {
@@ -397,6 +403,7 @@ impl<'a> ChangeStep<'a> {
     }
 
     fn on_deleted(&mut self, before: &KeyValue) {
+        self.schedules.update(before.key(), None);
         self.left = self.left.saturating_sub(1);
         if before.lease().is_some() {
             self.leases.detach(Some(before));

@@ -97,12 +97,12 @@ impl ScheduleReports {
     }
 
     fn search(&mut self, now: Instant, wall_time: u64, core: &Core) {
-        let mvcc = core.machine().mvcc();
         let start = std::mem::take(&mut self.resume_at);
+        let schedules = core.machine().schedules().by_key.range(start.clone()..);
         let mut found = BTreeMap::new();
         let mut patterns = 0;
         let mut end = Unbounded;
-        for (visited, (key, outline)) in mvcc.schedules_from(&start).enumerate() {
+        for (visited, (key, outline)) in schedules.enumerate() {
             if visited == VISITED_SCHEDULES || patterns == EVALUATED_PATTERNS {
                 self.resume_at = key.clone();
                 end = Excluded(key.clone());

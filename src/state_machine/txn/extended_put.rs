@@ -8,8 +8,8 @@ use crate::base::entry::Entry;
 use crate::base::ids::LeaseId;
 use crate::error::{Error, Result};
 use crate::mvcc::Mvcc;
-use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::{LeaseTable, MAX_TTL_MS};
+use crate::state_machine::{CommandResponse, ScheduleIndex};
 
 /// A put with a TTL or `if_absent`. It is a separate command, so that these options do not enlarge
 /// the log entry of every plain put.
@@ -51,6 +51,7 @@ impl ExtendedPutCommand {
         self,
         mvcc: &mut Mvcc,
         leases: &mut LeaseTable,
+        schedules: &mut ScheduleIndex,
         entry: &Entry,
         owner: &[u8],
     ) -> CommandResponse {
@@ -71,7 +72,7 @@ impl ExtendedPutCommand {
                 Err(rejection) => return CommandResponse::Rejected(rejection),
             }
         }
-        match put.apply(mvcc, leases) {
+        match put.apply(mvcc, leases, schedules) {
             CommandResponse::Put { revision, prev } => {
                 let granted = (ttl > 0).then_some(put.lease);
                 if let Some(lease) = granted {

@@ -17,7 +17,7 @@ use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::queue::{JobContext, JobIndex, JobStep, JobValidator};
 use crate::state_machine::reserved::protected_prefix;
 use crate::state_machine::unfinished::{ChangeStep, DeletedKeys, LOOKUP_COST};
-use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
+use crate::state_machine::{AttributeTable, CommandResponse, Rejection, ScheduleIndex};
 
 /// Checks that a put can attach a key to a lease.
 type LeaseCheck<'a> = &'a dyn Fn(&[u8], LeaseId) -> Result<(), Rejection>;
@@ -53,13 +53,14 @@ impl PutCommand {
         &self,
         mvcc: &mut Mvcc,
         leases: &mut LeaseTable,
+        schedules: &mut ScheduleIndex,
     ) -> CommandResponse {
         let check_lease = |key: &[u8], id| leases.check_attachable(key, id);
         if let Err(rejection) = self.validate(&mvcc.view(), &check_lease) {
             return CommandResponse::Rejected(rejection);
         }
         let mut detached = Vec::new();
-        let mut step = ChangeStep::new(mvcc, leases, &mut detached, 1);
+        let mut step = ChangeStep::new(mvcc, leases, schedules, &mut detached, 1);
         let prev = self.run(&mut step);
         CommandResponse::Put { revision: step.finish(), prev }
     }

@@ -9,7 +9,7 @@ use crate::mvcc::Mvcc;
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::queue::{JobContext, JobIndex};
 use crate::state_machine::unfinished::ChangeStep;
-use crate::state_machine::{AttributeTable, CommandResponse};
+use crate::state_machine::{AttributeTable, CommandResponse, ScheduleIndex};
 use crate::testing::effort::proptest_cases;
 
 /// Generates one of a few keys, so that operations often use the same key.
@@ -144,7 +144,8 @@ fn put_over_leased_key(ignore_value: bool, ignore_lease: bool) -> KeyValue {
     mvcc.begin().put(b"k", b"v", lease);
     let put =
         PutCommand { ignore_value, ignore_lease, ..PutCommand::new("k".into(), Bytes::new()) };
-    assert!(matches!(put.apply(&mut mvcc, &mut leases), CommandResponse::Put { .. }));
+    let response = put.apply(&mut mvcc, &mut leases, &mut ScheduleIndex::default());
+    assert!(matches!(response, CommandResponse::Put { .. }));
     mvcc.view().get(b"k").unwrap()
 }
 
@@ -176,7 +177,8 @@ fn skipping_reads_changes_nothing_else() {
     let run = |txn: &TxnCommand, mvcc: &mut Mvcc, with_responses| {
         let mut leases = LeaseTable::default();
         let mut detached = Vec::new();
-        let mut step = ChangeStep::new(mvcc, &mut leases, &mut detached, 2);
+        let mut schedules = ScheduleIndex::default();
+        let mut step = ChangeStep::new(mvcc, &mut leases, &mut schedules, &mut detached, 2);
         let mut run = TxnRun::new(txn.clone(), Format::SECOND, with_responses);
         let jobs = &mut JobContext { index: &mut JobIndex::default(), now: 0 };
         match run

@@ -43,13 +43,12 @@ pub(super) fn load(
     is_kept: &mut dyn FnMut(Position) -> bool,
     budget: u64,
 ) -> Result<Mvcc, LoadError> {
-    let mut mvcc = load_records(dir, listed, is_kept, budget)?;
+    let mvcc = load_records(dir, listed, is_kept, budget)?;
     if mvcc.live_hash() != listed.records.live_hash {
         let dir = dir.dir.display();
         let text = format!("the history files in {dir} do not match the snapshot");
         return Err(LoadError::Mismatch(Error::corrupt(text)));
     }
-    mvcc.load_schedules();
     Ok(mvcc)
 }
 

@@ -42,10 +42,10 @@ fn a_caller_raises_the_format_when_all_members_allow_it() -> Result<()> {
     });
 
     upgrade(&cluster, 2, |config| config)?;
-    await_description(&cluster, "to 3 in 60 min of serving on m0, m1, m2");
+    await_description(&cluster, "to 4 in 60 min of serving on m0, m1, m2");
     let reader = admin(&cluster.at(0), Access::all());
     assert_eq!(reader.format_rise()?.unwrap().remaining, Some(HOUR));
-    assert_says(&reader.raise_format(TRIAL_FORMAT).unwrap_err(), "may not raise the format to 3");
+    assert_says(&reader.raise_format(TRIAL_FORMAT).unwrap_err(), "may not raise the format to 4");
     assert_eq!(cluster.at(0).status().format, Format::FIRST);
 
     let node = cluster.at(cluster.roles()[1]);

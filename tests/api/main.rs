@@ -79,6 +79,7 @@ mod slow_calls;
 mod startup;
 mod stored_files;
 mod stored_jobs;
+mod stored_retries;
 mod supervision;
 mod transactions;
 mod type_changes;

@@ -148,7 +148,7 @@ fn write_after_the_snapshot(store: &Store) {
     store.attributes().put("late", "2").wait().unwrap();
 }
 
-fn hash_text(store: &Store) -> String {
+pub(super) fn hash_text(store: &Store) -> String {
     let hash = store.hash().wait().unwrap();
     format!("{:08x} at revision {}", hash.hash, hash.revision)
 }
@@ -174,7 +174,7 @@ fn make_fixture() {
     copy_dir(root.path(), &fixture);
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let target = to.join(entry.file_name());
@@ -334,7 +334,7 @@ fn open_stored_directory(format: Format, release: FormatRange) {
     assert_eq!(at("color", 5).unwrap().kv.unwrap().value(), b"blue");
     assert_eq!(at("deleted", 6).unwrap().kv.unwrap().value(), b"6");
     check_live_data(&store, format);
-    // An earlier release has granted these sessions, so they name no origin.
+    // In the files of format 2, these sessions name no origin.
     let clients = node.monitor().overview().wait().unwrap().node.client_versions;
     let names = Vec::from_iter(clients.iter().map(|client| &*client.name));
     assert_eq!(names, if format > Format::FIRST { &PARTS[..] } else { &[] });

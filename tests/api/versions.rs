@@ -255,7 +255,7 @@ fn in_format_1_only_a_member_can_open_the_gate() -> Result<()> {
     assert_closed(&cluster, &worker, "1", cause);
 
     cluster.stop(0).wait()?;
-    cluster.start_with(0, cluster.config(0).max_format(2)).wait()?;
+    cluster.start_with(0, cluster.config(0).max_format(u8::MAX)).wait()?;
     cluster.at(0).raise_format(FormatRange::SUPPORTED.newest()).wait()?;
     worker.wait_for_version("1").timeout(TIMEOUT).wait()
 }

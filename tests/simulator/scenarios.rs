@@ -4,6 +4,7 @@
 //! and `scenarios/members.rs` contains the scenarios in which the members change.
 
 mod assignments;
+mod bad_jobs;
 mod blocking_calls;
 mod bursts;
 mod bystanders;

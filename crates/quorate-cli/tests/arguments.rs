@@ -127,14 +127,14 @@ fn status_says_when_the_format_rises_and_an_operator_raises_it_sooner() {
     held.node.close(HOUR).wait().unwrap();
 
     let member = Member::start_in(held.root, "a", u8::MAX);
-    let pending = (json!(1), json!({"format": 2, "remaining_s": 3600, "members": ["a"]}));
+    let pending = (json!(1), json!({"format": 3, "remaining_s": 3600, "members": ["a"]}));
     assert_eq!(rise(&member), pending);
-    member.check(&["status"], 0, "to 2 in 60 min");
+    member.check(&["status"], 0, "to 3 in 60 min");
     member.check(&["raise-format"], 2, "older releases cannot start: pass --yes");
     member.check(&["raise-format"], 2, "in 60 min of serving on a");
     assert_eq!(member.node.status().format.get(), 1);
-    member.check(&["raise-format", "--yes"], 0, "the cluster has format 2");
-    assert_eq!(rise(&member), (json!(2), Value::Null));
+    member.check(&["raise-format", "--yes"], 0, "the cluster has format 3");
+    assert_eq!(rise(&member), (json!(3), Value::Null));
     member.check(&["raise-format"], 0, "no rise is pending");
 }
 

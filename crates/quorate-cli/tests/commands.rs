@@ -131,7 +131,7 @@ fn options_select_the_log_the_revision_and_the_keys() {
     check("usage a --depth 0 --prefix k/ --json", 0, r#""keys":2"#);
     check("usage a --depth 0 --start k/2 --end l --json", 0, r#""keys":1"#);
     check("locks a --json", 0, r#""kind":"election""#);
-    check("status a --json", 0, r#""format":2"#);
+    check("status a --json", 0, r#""format":3"#);
     check("--json get a k/1 --raw", 2, "cannot be used with");
     check("backup a -", 2, "name a file");
     crate::check(root, "backup a b --salvage --wal-dir typo", 2, "cannot list");

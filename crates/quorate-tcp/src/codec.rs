@@ -311,7 +311,7 @@ mod tests {
         assert!(error(|bytes| bytes[0] = b'Q').contains("does not speak the protocol"));
         assert!(error(|bytes| bytes[7] = u8::MAX).contains("invalid range"));
         let too_new = error(|bytes| bytes[7..9].copy_from_slice(&[8, 9]));
-        assert!(too_new.contains("supports formats 8 to 9, but the receiver formats 1 to 2"));
+        assert!(too_new.contains("supports formats 8 to 9, but the receiver formats 1 to 3"));
         assert_eq!(Hello::decode(&[&bytes[..8], &[9], &bytes[9..]].concat()).unwrap(), HELLO);
         assert!(error(|bytes| bytes[33] = 2).contains("invalid end"));
         assert!(error(|bytes| bytes.push(0)).contains("invalid end"));

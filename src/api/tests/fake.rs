@@ -523,7 +523,7 @@ impl FakeNodeState {
             let result = match &wait {
                 _ if response.is_closed() => continue,
                 ChangeWait::Job(wait::Job { queue, lease }) if jobs.has_slots(queue, *lease) => {
-                    jobs.has_job_for(now, queue, *lease).then_some(Response::Done)
+                    self.machine.has_job_for(now, queue, *lease).then_some(Response::Done)
                 }
                 ChangeWait::Job(wait::Job { queue, .. }) => {
                     (jobs.claimable_count(queue) > 0).then_some(Response::Done)

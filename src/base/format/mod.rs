@@ -58,8 +58,8 @@ impl Format {
     /// Format 2, in which a job keeps its start time, and workers offer their slots.
     pub(crate) const SECOND: Self = Self(2);
 
-    /// The format of this release.
-    const NEWEST: Self = Self::SECOND;
+    /// The format of this release. Format 3 only changes the choice of a job's worker.
+    const NEWEST: Self = Self(3);
 
     /// Returns the format with this number, or `None` for 0.
     pub const fn new(number: u8) -> Option<Self> {
@@ -106,7 +106,7 @@ impl fmt::Display for Format {
 ///
 /// let supported = FormatRange::SUPPORTED;
 /// assert!(supported.contains(Format::FIRST));
-/// assert_eq!(supported.to_string(), "formats 1 to 2");
+/// assert_eq!(supported.to_string(), "formats 1 to 3");
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]

@@ -193,7 +193,7 @@ impl JobWaiters {
             let is_unserved = machine.jobs().claimable_count(name) > 0 && !claimed.contains(name);
             let count = queue.observe(is_unserved);
             let left = queue.wake_plain(count, woken);
-            let has_job = |lease: &LeaseId| machine.jobs().has_job_for(lease_time, name, *lease);
+            let has_job = |lease: &LeaseId| machine.has_job_for(lease_time, name, *lease);
             let due = Vec::from_iter(queue.workers.keys().copied().filter(has_job).take(left));
             woken.extend(due.iter().filter_map(|lease| queue.workers.remove(lease)));
 

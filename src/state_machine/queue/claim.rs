@@ -210,7 +210,7 @@ impl StateMachine {
             return self.jobs.first_claimable(queue);
         }
         let worker = self.jobs.worker(queue, lease)?;
-        self.jobs.next_job(self.leases().clock().now, queue, worker, |_| true)
+        self.next_job_for(self.leases().clock().now, queue, worker)
     }
 }
 

@@ -12,7 +12,7 @@ use twox_hash::XxHash3_64;
 use super::claim::{MAX_STANDING_BYTES, batch_bytes};
 use super::index::ReadyRetry;
 use super::record::{JobKey, JobPart, JobRecord, SlotsRecord};
-use super::workers::Worker;
+use super::workers::{StreakLimits, Worker};
 use super::{ClaimCommand, ClaimedJob};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, NodeId, Revision};
@@ -156,10 +156,11 @@ impl StateMachine {
     /// it does neither.
     fn hand_over_next(&mut self, queue: &Bytes) -> bool {
         let now = self.leases().clock().now;
+        let limits = StreakLimits::of(self.format());
         // A last attempt must not hold up the jobs after it.
         let job_of = |worker: Worker<'_>| {
             let filter = |retry: &ReadyRetry| !worker.record.policy.is_last_attempt(retry.attempts);
-            Some((worker.lease, self.jobs.next_job(now, queue, worker, filter)?))
+            Some((worker.lease, self.jobs.next_job(now, queue, worker, limits, filter)?))
         };
         let candidates = self.jobs.candidates(queue, self.mvcc.revision());
         let Some((lease, id)) = candidates.into_iter().find_map(job_of) else { return false };
@@ -224,13 +225,24 @@ impl StateMachine {
         (handed.revision > after).then_some(handed)
     }
 
+    /// Returns the id of the next job that `worker` may claim.
+    pub(super) fn next_job_for(&self, now: u64, queue: &[u8], worker: Worker<'_>) -> Option<&[u8]> {
+        self.jobs.next_job(now, queue, worker, StreakLimits::of(self.format()), |_| true)
+    }
+
+    /// Returns whether the worker with `lease` has a free slot, and may take a ready job.
+    pub fn has_job_for(&self, now: u64, queue: &[u8], lease: LeaseId) -> bool {
+        let worker = self.jobs.worker(queue, lease).filter(Worker::has_free_slot);
+        worker.is_some_and(|worker| self.next_job_for(now, queue, worker).is_some())
+    }
+
     /// Returns the workers that should claim the next `jobs` ready jobs, the best one first.
     ///
     /// The list includes all workers with the same share as the last one, because any of them may
     /// have died unnoticed.
     pub fn chosen_workers(&self, now: u64, queue: &[u8], jobs: usize) -> Vec<LeaseId> {
         let mut workers = self.jobs.candidates(queue, self.mvcc.revision());
-        workers.retain(|worker| self.jobs.next_job(now, queue, *worker, |_| true).is_some());
+        workers.retain(|worker| self.next_job_for(now, queue, *worker).is_some());
         let last_share = workers.iter().take(jobs).next_back().map(Worker::share);
         let chosen = workers.iter().take_while(|worker| Some(worker.share()) <= last_share);
         chosen.map(|worker| worker.lease).collect()

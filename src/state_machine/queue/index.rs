@@ -18,7 +18,7 @@ use super::record::{
     FailureRecord, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, SlotsRecord, StartRecord,
     worker_name,
 };
-use super::workers::{QueueWorkers, Worker};
+use super::workers::{QueueWorkers, StreakLimits, Worker};
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Position};
 use crate::state_machine::effect::{Effect, EffectLog};
@@ -368,16 +368,11 @@ impl JobIndex {
         now: u64,
         queue: &[u8],
         worker: Worker<'_>,
+        limits: StreakLimits,
         filter: impl Fn(&ReadyRetry) -> bool,
     ) -> Option<&[u8]> {
         let queue = self.queues.get(queue).filter(|queue| !queue.is_paused)?;
-        queue.workers.next_job(now, worker, &queue.ready, filter)
-    }
-
-    /// Returns whether the worker with `lease` has a free slot, and may take a ready job.
-    pub fn has_job_for(&self, now: u64, queue: &[u8], lease: LeaseId) -> bool {
-        let worker = self.worker(queue, lease).filter(Worker::has_free_slot);
-        worker.is_some_and(|worker| self.next_job(now, queue, worker, |_| true).is_some())
+        queue.workers.next_job(now, worker, &queue.ready, limits, filter)
     }
 
     /// Returns the workers for the next job: see [`QueueWorkers::candidates`].

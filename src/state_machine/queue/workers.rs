@@ -1,13 +1,13 @@
 //! The rule that chooses the worker of a job, from format 2 on.
 //!
 //! A ready job goes to the worker with the smallest *share* of its slots in use. A broken worker
-//! fails fast, and so looks idle. So a *failing* worker gets a first attempt only if no other
+//! fails fast, and so looks idle. So a *slowed* worker gets a first attempt only if no other
 //! worker has a free slot and the job has further attempts, or as a *trial*. Only a success shows
 //! that it works again.
 //!
 //! A retry waits for a worker with a better [`RetryRank`], while other jobs pass:
-//! - After [`RETRY_WAIT_MS`], any worker may take it, unless it is the last attempt. A failing
-//!   worker takes only one at a time, and that long after its last failure.
+//! - After [`RETRY_WAIT_MS`], any worker may take it. A *failing* worker takes no last attempt, and
+//!   other attempts only one at a time, and that long after its last failure.
 //! - Any attempt stops waiting for a worker that has begun no job for [`BUSY_WAIT_MS`].
 //!
 //! Like the rest of the index, all of this is derived from keys (`record.rs`).
@@ -18,11 +18,11 @@ use twox_hash::XxHash3_64;
 
 use super::index::{JobId, ReadyJobs, ReadyRetry};
 use super::record::{FailureRecord, SlotsRecord};
+use crate::base::format::Format;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::Position;
 
-/// How long a retry waits for a preferred worker, unless it is the last attempt. It is also the
-/// first pause between trials.
+/// How long a retry waits for a preferred worker. It is also the first pause between trials.
 const RETRY_WAIT_MS: u64 = 1_000;
 
 /// How long any retry waits for a preferred worker that begins no job. It is also the longest
@@ -34,6 +34,25 @@ const FAILING_STREAK: u8 = 3;
 
 /// The number of workers, and of retries, that one decision examines.
 const MAX_EXAMINED: usize = 64;
+
+/// The parameters that differ between formats. Each is a number of failures without a success.
+#[derive(Clone, Copy)]
+pub(super) struct StreakLimits {
+    /// Slows a worker. Bad jobs give healthy workers short streaks too.
+    slowed: u8,
+    /// Keeps a worker from a last attempt that prefers another worker.
+    last_attempt: u8,
+}
+
+impl StreakLimits {
+    /// Returns the limits of a format. Logs are replayed with them, so they never change.
+    pub(super) fn of(format: Format) -> Self {
+        match format.get() {
+            ..=2 => Self { slowed: FAILING_STREAK, last_attempt: 0 },
+            3.. => Self { slowed: 10, last_attempt: FAILING_STREAK },
+        }
+    }
+}
 
 /// The workers of one queue, and the failures of its jobs.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -137,19 +156,20 @@ impl QueueWorkers {
         now: u64,
         worker: Worker<'_>,
         ready: &'a ReadyJobs,
+        limits: StreakLimits,
         filter: impl Fn(&ReadyRetry) -> bool,
     ) -> Option<&'a [u8]> {
-        let fresh = ready.fresh.first().filter(|_| self.may_begin(now, worker));
+        let fresh = ready.fresh.first().filter(|_| self.may_begin(now, worker, limits));
         let earlier = ready.retries.iter().take_while(|(key, _)| fresh.is_none_or(|at| *key < at));
         let retry = earlier
             .take(MAX_EXAMINED)
-            .find(|(_, retry)| filter(retry) && self.may_retry(now, worker, retry));
+            .find(|(_, retry)| filter(retry) && self.may_retry(now, worker, retry, limits));
         retry.map(|(key, _)| key).or(fresh).map(|(_, id)| &**id)
     }
 
     /// Returns whether `worker` may take a first attempt.
-    fn may_begin(&self, now: u64, worker: Worker<'_>) -> bool {
-        let Some(failed_trials) = worker.record.streak.checked_sub(FAILING_STREAK) else {
+    fn may_begin(&self, now: u64, worker: Worker<'_>, limits: StreakLimits) -> bool {
+        let Some(failed_trials) = worker.record.streak.checked_sub(limits.slowed) else {
             return true;
         };
         // A trial can cost a job its only attempt, so the pause doubles.
@@ -159,10 +179,16 @@ impl QueueWorkers {
         let is_only_attempt = worker.record.policy.is_last_attempt(0);
         let mut rivals =
             self.present().take_while(|other| is_only_attempt || other.has_free_slot());
-        is_trial || rivals.all(Worker::is_failing)
+        is_trial || rivals.all(|other| other.record.streak >= limits.slowed)
     }
 
-    fn may_retry(&self, now: u64, worker: Worker<'_>, retry: &ReadyRetry) -> bool {
+    fn may_retry(
+        &self,
+        now: u64,
+        worker: Worker<'_>,
+        retry: &ReadyRetry,
+        limits: StreakLimits,
+    ) -> bool {
         let Some(failures) = self.failures(&retry.error_name) else { return true };
         let rank = worker.rank(failures);
         let has_waited = |since: u64, span| now.saturating_sub(since.max(retry.since)) >= span;
@@ -171,9 +197,11 @@ impl QueueWorkers {
         } else {
             has_waited(0, RETRY_WAIT_MS)
         };
+        let may_kill = worker.record.streak >= limits.last_attempt
+            && worker.record.policy.is_last_attempt(retry.attempts);
         let mut preferred = self.present().filter(|other| other.rank(failures) < rank);
         rank == RetryRank::default()
-            || (may_try && !worker.record.policy.is_last_attempt(retry.attempts))
+            || (may_try && !may_kill)
             || preferred.all(|other| has_waited(other.last_claim_at(), BUSY_WAIT_MS))
     }
 }
@@ -202,17 +230,13 @@ impl Worker<'_> {
         ((used as u64) << u16::BITS) / u64::from(self.record.slots.max(1))
     }
 
-    fn is_failing(self) -> bool {
-        self.record.streak >= FAILING_STREAK
-    }
-
     fn last_claim_at(&self) -> u64 {
         self.load.claims.last().map_or(0, |(since, _)| *since)
     }
 
     fn rank(&self, failures: &FailureRecord) -> RetryRank {
         RetryRank {
-            is_failing: self.is_failing(),
+            is_failing: self.record.streak >= FAILING_STREAK,
             process: failures.by.iter().rposition(|(_, process)| *process == self.record.process),
             worker: failures.by.iter().rposition(|(lease, _)| *lease == self.lease),
         }

@@ -298,11 +298,21 @@ fn the_rates_of_jobs_are_limited_only_by_the_commits() {
     }
 }
 
-/// JOB-36: In 20 s, a broken worker has three failures, and trials after 1, 2, 4 and 8 s.
+/// Each format with workers, and the number of failures after which it slows a worker.
+const SLOWED_AFTER: [(u8, usize); 2] = [(2, 3), (3, 10)];
+
+fn in_format(format: u8) -> Scenario {
+    Scenario::replayed(Builder::new(Seed::new(7)).config(move |config| config.max_format(format)))
+}
+
+/// JOB-36: In 20 s, a broken worker is slowed, and has trials after 1, 2, 4 and 8 s.
 #[test]
 fn a_broken_worker_gets_few_jobs() {
-    for (millis, max_attempts) in [("20", 2), ("8000", 2), ("8000", 1)] {
-        let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
+    let cases = [("20", 2), ("8000", 2), ("8000", 1)];
+    for ((format, streak), (millis, max_attempts)) in
+        SLOWED_AFTER.into_iter().flat_map(|limit| cases.map(|case| (limit, case)))
+    {
+        let scenario = in_format(format);
         let failures = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&failures);
         let broken = scenario.store("a").queue("q").work(move |_| {
@@ -317,7 +327,10 @@ fn a_broken_worker_gets_few_jobs() {
         }
         scenario.run(SECOND * 2);
         let failures = failures.load(Ordering::Relaxed);
-        assert!((4..=7).contains(&failures), "{failures} of {millis} ms, {max_attempts} attempts");
+        assert!(
+            (streak + 1..=streak + 4).contains(&failures),
+            "{failures} of {millis} ms, {max_attempts} attempts, format {format}"
+        );
         let killed = if max_attempts == 1 { failures } else { 0 };
         assert_eq!(counts(&healthy).iter().sum::<usize>(), 40 - killed);
     }
@@ -326,34 +339,38 @@ fn a_broken_worker_gets_few_jobs() {
 /// JOB-36
 #[test]
 fn a_broken_worker_does_not_kill_a_backlog() {
-    let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
-    let healthy = scenario.start_worker(&scenario.store("b"), 2, 1);
-    let broken = scenario.store("a").queue("q").work(|_| ready(Err::<(), _>("no mount")));
-    scenario.start(broken.max_attempts(1).ttl(HOUR));
-    for _ in 0..40 {
-        scenario.submit("a", "1000", MILLISECOND * 10);
+    for (format, streak) in SLOWED_AFTER {
+        let scenario = in_format(format);
+        let healthy = scenario.start_worker(&scenario.store("b"), 2, 1);
+        let broken = scenario.store("a").queue("q").work(|_| ready(Err::<(), _>("no mount")));
+        scenario.start(broken.max_attempts(1).ttl(HOUR));
+        for _ in 0..40 {
+            scenario.submit("a", "1000", MILLISECOND * 10);
+        }
+        scenario.run(SECOND * 20);
+        let killed = 40 - healthy.lock().len();
+        assert!(killed <= streak + 4, "{killed} jobs in format {format}");
     }
-    scenario.run(SECOND * 20);
-    let killed = 40 - healthy.lock().len();
-    assert!(killed <= 7, "{killed} jobs");
 }
 
 /// JOB-36
 #[test]
-fn a_failing_worker_gets_its_share_again_after_a_trial() {
-    let scenario = Scenario::replayed(Builder::new(Seed::new(7)));
-    let failing = scenario.start_worker(&scenario.store("a"), 16, 1);
-    for _ in 0..3 {
-        scenario.submit("a", "bad", MILLISECOND * 10);
+fn a_slowed_worker_gets_its_share_again_after_a_trial() {
+    for (format, streak) in SLOWED_AFTER {
+        let scenario = in_format(format);
+        let failing = scenario.start_worker(&scenario.store("a"), 16, 1);
+        for _ in 0..streak {
+            scenario.submit("a", "bad", MILLISECOND * 10);
+        }
+        let workers = [failing, scenario.start_worker(&scenario.store("b"), 16, 1)];
+        scenario.submit("a", "3600000", SECOND);
+        assert_eq!(counts(&workers), [streak, 1]);
+        scenario.submit("a", "0", SECOND / 10);
+        for _ in 0..5 {
+            scenario.submit("a", "3600000", MILLISECOND * 50);
+        }
+        assert_eq!(counts(&workers), [streak + 1 + 3, 3]);
     }
-    let workers = [failing, scenario.start_worker(&scenario.store("b"), 16, 1)];
-    scenario.submit("a", "3600000", SECOND);
-    assert_eq!(counts(&workers), [3, 1]);
-    scenario.submit("a", "0", SECOND / 10);
-    for _ in 0..5 {
-        scenario.submit("a", "3600000", MILLISECOND * 50);
-    }
-    assert_eq!(counts(&workers), [4 + 3, 3]);
 }
 
 /// JOB-33

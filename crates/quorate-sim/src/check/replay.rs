@@ -296,7 +296,7 @@ impl Replay {
         }
 
         if !was_unfinished {
-            self.jobs.begin_command();
+            self.jobs.begin_command(format);
         }
         if let (Command::Txn(txn), Some(_)) = (&mut command, stamp) {
             remove_page_limits(txn);

@@ -264,7 +264,7 @@ fn the_old_release_refuses_a_directory_after_the_rise() {
             "a",
             THIS_RELEASE,
             "refuses",
-            "format 3, but this release supports formats 1 to 2",
+            "format 4, but this release supports formats 1 to 3",
         );
         scenario.upgrade("a");
     }
@@ -286,7 +286,7 @@ fn the_old_release_refuses_a_raise_that_only_the_log_has() {
     scenario.kill("c");
     assert!(!scenario.has_new_snapshot("c"));
     let before = scenario.files("c");
-    scenario.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 3");
+    scenario.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 4");
     assert!(scenario.files("c") == before, "the open has changed a file");
     scenario.upgrade("c");
     scenario.await_rise();
@@ -303,7 +303,7 @@ fn the_old_release_halts_if_it_has_missed_the_raise() {
         "c",
         THIS_RELEASE,
         "halts",
-        "format 3, but this release supports formats 1 to 2",
+        "format 4, but this release supports formats 1 to 3",
     );
     scenario.upgrade("c");
     scenario.await_rise();
@@ -350,8 +350,8 @@ fn a_replica_with_the_old_release_cannot_join() {
     scenario.upgrade_all();
     scenario.join("d", "d").unwrap();
     scenario.advance(ELECTION * 3);
-    scenario.assert_obstacle("d", "supports formats 1 to 3, has format 3");
-    scenario.assert_obstacle("d", "this release supports formats 1 to 2");
+    scenario.assert_obstacle("d", "supports formats 1 to 4, has format 4");
+    scenario.assert_obstacle("d", "this release supports formats 1 to 3");
     assert!(scenario.files("d").values().all(Vec::is_empty));
     assert_eq!(scenario.list("a").members.len(), 3);
     scenario.upgrade("d");

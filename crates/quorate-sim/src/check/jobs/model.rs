@@ -25,7 +25,7 @@ use quorate::internals::{
     SlotsRecord, StartRecord, VALUE_LOST, WorkerRecord,
 };
 use quorate::queue::JobState;
-use quorate::{LeaseId, Revision, Term};
+use quorate::{Format, LeaseId, Revision, Term};
 
 /// The revision at which a job was enqueued, and its position in that transaction.
 pub type EnqueuePosition = (Revision, u16);
@@ -52,6 +52,8 @@ pub struct ReferenceJobs {
     /// The value of `clock` when the current command began. `clock` can advance during a large
     /// command that spans several entries.
     now: u64,
+    /// The format of the cluster when the current command began.
+    format: Format,
     /// What has changed since the last comparison.
     changed: QueueChanges,
     choices: BTreeMap<JobName, OpenChoices>,
@@ -204,7 +206,8 @@ impl ReferenceJobs {
     }
 
     /// Begins a command. Its delays and time limits count from the current time.
-    pub fn begin_command(&mut self) {
+    pub fn begin_command(&mut self, format: Format) {
+        self.format = format;
         self.now = self.clock;
     }
 

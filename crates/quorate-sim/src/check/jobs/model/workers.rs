@@ -15,6 +15,7 @@ use quorate::{LeaseId, Revision};
 const RETRY_WAIT_MS: u64 = 1_000;
 const BUSY_WAIT_MS: u64 = 60_000;
 const FAILING_STREAK: u8 = 3;
+const SLOWED_STREAK: u8 = 10;
 const KEPT_FAILURES: usize = 4;
 const EXAMINED_RETRIES: usize = 64;
 
@@ -170,13 +171,13 @@ impl ReferenceJobs {
 
     fn may_begin(&self, worker: &WorkerName) -> bool {
         let SlotsRecord { streak, failed_at, policy, .. } = self.slots[worker];
+        let slowed = if self.format.get() < 3 { FAILING_STREAK } else { SLOWED_STREAK };
         let double = |pause: u64, _| (2 * pause).min(BUSY_WAIT_MS);
-        let pause = (FAILING_STREAK..streak).fold(RETRY_WAIT_MS, double);
+        let pause = (slowed..streak).fold(RETRY_WAIT_MS, double);
         let is_preferred = |(other, record): (_, &SlotsRecord)| {
-            record.streak < FAILING_STREAK
-                && (policy.max_attempts <= 1 || self.has_free_slot(other))
+            record.streak < slowed && (policy.max_attempts <= 1 || self.has_free_slot(other))
         };
-        streak < FAILING_STREAK
+        streak < slowed
             || (self.now >= failed_at + pause && self.claims_of(worker).count() == 0)
             || !self.workers_of(&worker.0).any(is_preferred)
     }
@@ -199,8 +200,9 @@ impl ReferenceJobs {
                 waited(record.failed_at) >= RETRY_WAIT_MS && self.claims_of(worker).count() == 0
             }
         };
+        let may_take_last = self.format.get() >= 3 && self.slots[worker].streak < FAILING_STREAK;
         job.failed_by.is_empty()
-            || (may_try && !is_last)
+            || (may_try && (!is_last || may_take_last))
             || !self.workers_of(&worker.0).any(|(other, _)| is_awaited(other))
     }
 

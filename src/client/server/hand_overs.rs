@@ -16,7 +16,7 @@ use crate::base::ids::LeaseId;
 use crate::base::time::timeouts;
 use crate::error::Result;
 use crate::requests::{Response, wait};
-use crate::state_machine::queue::{ClaimCommand, SlotOffer, SlotsRecord, slots_key};
+use crate::state_machine::queue::{ClaimCommand, SlotsRecord, slots_key};
 use crate::state_machine::{Command, EncodedCommand};
 
 /// The maximum number of waits of a link that receive values. It bounds the responses for a client
@@ -33,7 +33,7 @@ pub(super) type WorkerSet = BTreeSet<(Bytes, LeaseId)>;
 impl ServedClient {
     pub(super) async fn await_hand_over(&self, request: wait::HandOver) -> Result<Response> {
         let wait::HandOver { queue, lease, after } = request.clone();
-        let claim = withdrawal(queue.clone(), lease);
+        let claim = ClaimCommand::withdrawal(queue.clone(), lease);
         claim.check()?;
         self.store.scope().check_command(&Command::Claim(claim))?;
 
@@ -88,10 +88,10 @@ impl ServedClient {
                 && self.has_granted(lease)
                 && self.server.withdrawals.lock().insert(worker.clone());
             if is_due {
-                let write = EncodedCommand::new(&Command::Claim(withdrawal(queue, lease)));
+                let command = Command::Claim(ClaimCommand::withdrawal(queue, lease));
                 let timeout = self.store.backend_limits().retry_timeout();
                 let pending = Arc::clone(&self.server.withdrawals);
-                self.store.start_detached(write, timeout, move || {
+                self.store.start_detached(EncodedCommand::new(&command), timeout, move || {
                     pending.lock().remove(&worker);
                 });
             }
@@ -103,8 +103,4 @@ impl ServedClient {
         let stored = reader.get(&slots_key(queue, lease), None).ok().and_then(|(_, kv)| kv);
         stored.is_some_and(|kv| SlotsRecord::of(&kv).slots > 0)
     }
-}
-
-fn withdrawal(queue: Bytes, lease: LeaseId) -> ClaimCommand {
-    ClaimCommand { queue, lease, offer: Some(SlotOffer::default()), ..ClaimCommand::default() }
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | this member | if that was its leader, it forgets the leader, and so grants pre-votes |
 //! | a quorum | if that was the leader, the witness with the most current log campaigns |
-//! | a quorum | the leader ends the leases that are tied to that boot |
+//! | a quorum | the leader ends the leases that are tied to that boot, and withdraws its workers |
 //!
 //! Evidence concerns one boot of the suspected member, and expires after an election timeout. An
 //! envelope from the suspected member also voids the evidence. The transport's next report makes it
@@ -34,6 +34,9 @@ use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{Command, EncodedCommand, LeaseProcess, Membership, StateMachine};
+
+/// The maximum number of workers that one confirmation of a crash withdraws.
+const MAX_WITHDRAWALS: usize = 1024;
 
 /// The message in which a voter (the witness) tells the other voters that `member` has crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,23 +175,29 @@ impl<'a> CrashHandler<'a> {
         }
     }
 
-    /// Ends the leases that are tied to the process of a crashed member, if this member leads.
-    pub fn end_tied_leases(&mut self) {
-        let processes = self.machine.leases().processes();
+    /// Withdraws the workers of a crashed member, and ends its tied leases, if this member leads.
+    ///
+    /// A write is dropped if too many are pending. The next crash reports cause another attempt.
+    pub fn clean_up(&mut self) {
         if !self.cx.is_leader()
             || self.crashes.0.values().all(|evidence| evidence.witnesses.is_empty())
         {
             return;
         }
         for member in self.machine.members().iter() {
-            let process = LeaseProcess::of_member(member.id, member.boot);
-            if self.confirmed(member.id).is_none() || !processes.is_running(&process) {
+            if self.confirmed(member.id).is_none() {
                 continue;
             }
             self.crashes.0.get_mut(&member.id).expect("it is confirmed").witnesses.clear();
+            for claim in self.machine.withdrawals(member.id).take(MAX_WITHDRAWALS) {
+                let command = EncodedCommand::new(&Command::Claim(claim));
+                self.writes.push_internal(self.cx, WriteOwner::Internal, command);
+            }
+            let process = LeaseProcess::of_member(member.id, member.boot);
+            if !self.machine.leases().processes().is_running(&process) {
+                continue;
+            }
             let command = Command::ProcessGone { process, link: 0, grace: 0 };
-            // The write is dropped if too many writes are pending. The next crash reports then
-            // cause another attempt.
             self.writes.push_internal(self.cx, WriteOwner::Internal, EncodedCommand::new(&command));
             let peer = member.name.clone();
             self.cx.report(move |cluster, member| {

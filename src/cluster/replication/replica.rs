@@ -488,7 +488,7 @@ impl RaftReplica {
         }
         self.admission.admit_if_confirmed(&mut serving.cx, &mut self.consensus);
         ChangeHandler::new(serving, self).advance();
-        CrashHandler::new(serving, self).end_tied_leases();
+        CrashHandler::new(serving, self).clean_up();
         WriteHandler::new(serving, self).start_lease_clock();
         let last_index = self.consensus.last_index();
         self.lease_clock.outages.observe(serving, last_index, self.health.stalled_at);

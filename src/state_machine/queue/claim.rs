@@ -219,6 +219,11 @@ pub(super) fn batch_bytes(value: &KeyValue) -> usize {
 }
 
 impl ClaimCommand {
+    /// Returns the command that withdraws the slots of a worker. A live worker offers them again.
+    pub fn withdrawal(queue: Bytes, lease: LeaseId) -> Self {
+        Self { queue, lease, offer: Some(SlotOffer::default()), ..Self::default() }
+    }
+
     pub fn check(&self) -> Result<()> {
         if self.lease == LeaseId::new(0) {
             return Err(Error::invalid("a claim needs a lease"));

@@ -137,6 +137,16 @@ impl StateMachine {
         (XxHash3_64::oneshot_with_seed(name, &lease.stored_address) >> u32::BITS) as u32
     }
 
+    /// Returns the commands that withdraw the workers that run in the process of `member`.
+    pub fn withdrawals(&self, member: NodeId) -> impl Iterator<Item = ClaimCommand> {
+        let workers = self.jobs.all_workers().filter(move |(_, worker)| {
+            let is_of_member =
+                self.leases().get(worker.lease).is_some_and(|at| at.owner.is_empty());
+            is_of_member && worker.record.process == self.process_of(member, worker.lease)
+        });
+        workers.map(|(queue, worker)| ClaimCommand::withdrawal(queue.clone(), worker.lease))
+    }
+
     /// Hands over the jobs of the queues in which this entry has made a job ready.
     ///
     /// `written_before` is the number of written records before the entry.

@@ -390,6 +390,11 @@ impl JobIndex {
         self.queues.get(queue)?.workers.present().next().map(|worker| worker.lease)
     }
 
+    /// Returns the workers that have not withdrawn, with their queues. It visits all queues.
+    pub(super) fn all_workers(&self) -> impl Iterator<Item = (&Bytes, Worker<'_>)> {
+        self.queues.iter().flat_map(|(name, queue)| queue.workers.present().map(move |w| (name, w)))
+    }
+
     /// Returns whether a worker with `lease` has ever offered its slots to `queue`.
     pub fn has_slots(&self, queue: &[u8], lease: LeaseId) -> bool {
         self.worker(queue, lease).is_some()

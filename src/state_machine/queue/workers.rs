@@ -133,15 +133,19 @@ impl QueueWorkers {
         self.by_share.first().is_some_and(|order| !order.is_full)
     }
 
-    /// Returns the first workers that have not withdrawn.
+    /// Returns the workers that have not withdrawn.
     pub(super) fn present(&self) -> impl Iterator<Item = Worker<'_>> {
-        let first = self.by_share.iter().take(MAX_EXAMINED);
-        first.map(|order| self.get(order.lease).expect("only a worker has a share"))
+        self.by_share.iter().map(|order| self.get(order.lease).expect("only a worker has a share"))
+    }
+
+    /// Returns the workers that one decision examines.
+    fn examined(&self) -> impl Iterator<Item = Worker<'_>> {
+        self.present().take(MAX_EXAMINED)
     }
 
     /// Returns the workers with a free slot, by their shares. `seed` shuffles equal ones.
     pub(super) fn candidates(&self, seed: Revision) -> Vec<Worker<'_>> {
-        let mut free = Vec::from_iter(self.present().take_while(Worker::has_free_slot));
+        let mut free = Vec::from_iter(self.examined().take_while(Worker::has_free_slot));
         free.sort_by_cached_key(|worker| {
             let lease = worker.lease.get().to_le_bytes();
             (worker.share(), XxHash3_64::oneshot_with_seed(seed.get(), &lease))
@@ -178,7 +182,7 @@ impl QueueWorkers {
             && now.saturating_sub(worker.record.failed_at) >= pause.min(BUSY_WAIT_MS);
         let is_only_attempt = worker.record.policy.is_last_attempt(0);
         let mut rivals =
-            self.present().take_while(|other| is_only_attempt || other.has_free_slot());
+            self.examined().take_while(|other| is_only_attempt || other.has_free_slot());
         is_trial || rivals.all(|other| other.record.streak >= limits.slowed)
     }
 
@@ -199,7 +203,7 @@ impl QueueWorkers {
         };
         let may_kill = worker.record.streak >= limits.last_attempt
             && worker.record.policy.is_last_attempt(retry.attempts);
-        let mut preferred = self.present().filter(|other| other.rank(failures) < rank);
+        let mut preferred = self.examined().filter(|other| other.rank(failures) < rank);
         rank == RetryRank::default()
             || (may_try && !may_kill)
             || preferred.all(|other| has_waited(other.last_claim_at(), BUSY_WAIT_MS))

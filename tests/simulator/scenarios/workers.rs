@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::Scenario;
 use quorate::internals::{repetitions, sample};
 use quorate::queue::{Job, JobState};
-use quorate::{Config, Op, Result, Store};
+use quorate::{Config, KeyRange, Op, Result, Store};
 use quorate_sim::selftest::workload::with_timeout;
 use quorate_sim::{Builder, Faults, Seed};
 
@@ -472,6 +472,59 @@ fn a_frozen_or_dead_worker_is_withdrawn_from_a_busy_queue() {
         scenario.run(SECOND * 3);
         assert_eq!(scenario.job_state("a"), (JobState::Ready, 0), "dead: {is_dead}");
     }
+}
+
+/// JOB-32: each of the two workers is withdrawn once, and the third worker is not.
+#[test]
+fn the_workers_of_a_killed_member_are_withdrawn() {
+    for (is_leader, format) in [(false, 3), (true, 3), (false, 2)] {
+        let config = move |config: Config| config.max_format(format);
+        let scenario = Scenario::replayed(Builder::new(Seed::new(7)).config(config));
+        let [follower, survivor] = &scenario.others;
+        let victim = if is_leader { &scenario.leader } else { follower };
+        for _ in 0..2 {
+            let worker = scenario.store(victim).queue("q").work(|_| pending::<Result<()>>());
+            scenario.start(worker.concurrency(8).ttl(HOUR));
+        }
+        let attempts = scenario.spawn_worker(&scenario.store(survivor), 8);
+        scenario.run(SECOND);
+        let slots = KeyRange::prefix(&b"\xffquorate/queue/q/~slots/"[..]);
+        let slots = || scenario.wait(scenario.store(survivor).range(slots.clone())).unwrap().kvs;
+        let before = slots();
+
+        scenario.cluster.crash(victim).unwrap();
+        scenario.run(SECOND / 4);
+        let changed = slots().iter().filter(|kv| !before.contains(kv)).count();
+        let newest = || scenario.store(survivor).header().unwrap().revision;
+        let revision = newest();
+        scenario.run(SECOND * 3);
+        assert_eq!(newest(), revision);
+        scenario.add_jobs(survivor, 20);
+        scenario.run(SECOND);
+        assert_eq!(*attempts.lock(), [1; 20], "leader: {is_leader}, format {format}");
+        assert_eq!(changed, 2);
+    }
+}
+
+/// JOB-32
+#[test]
+fn a_worker_whose_member_is_falsely_reported_offers_its_slots_again() {
+    let scenario = Scenario::for_workers();
+    let [member, other] = &scenario.others;
+    let attempts = scenario.spawn_worker(&scenario.store(member), 8);
+    scenario.run(SECOND);
+    let revision = || scenario.store(other).header().unwrap().revision.get();
+    let before = revision();
+    scenario.cluster.pause(member, SECOND / 2).unwrap();
+    scenario.run(SECOND / 10);
+    for witness in [&scenario.leader, other] {
+        scenario.cluster.report_gone(member, witness, Duration::ZERO).unwrap();
+    }
+    scenario.run(SECOND);
+    assert_eq!(revision(), before + 2, "one withdrawal, and one offer");
+    scenario.add_jobs(other, 3);
+    scenario.run(SECOND / 10);
+    assert_eq!(*attempts.lock(), [1; 3]);
 }
 
 /// JOB-8: the leader freezes, the work succeeds, and the grace period ends before the election.

@@ -26,21 +26,40 @@ pub(crate) const RECORD_VERSION: u64 = 1;
 /// different machines always differ a little.
 pub(crate) const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
-/// The parts of a record that the alarms need. It lacks the job's value, which can be large.
+/// A record as the alarms need it: without the job's value and metadata, which can be large.
+///
+/// A test of `coordination/schedule/` checks the order of the fields.
 pub(crate) struct ScheduleOutline {
     pub(crate) cursor: u64,
-    pub(crate) is_paused: bool,
-    /// The name of the queue.
-    pub(crate) queue: Box<[u8]>,
-    pub(crate) last_job: Option<String>,
-    skipped: u64,
-    /// Whether the cursor stays while the last job is unfinished. Otherwise runs are skipped.
-    pub(crate) waits_for_jobs: bool,
-    allows_overlap: bool,
     timing: Timing,
+    /// The name of the queue.
+    pub(crate) queue: Bytes,
+    value: Bytes,
+    metadata: BTreeMap<String, String>,
+    priority: i16,
+    delay: u64,
+    max_len: Option<u64>,
+    missed_runs: MissedRunsLayout,
+    allows_overlap: bool,
+    pub(crate) is_paused: bool,
+    pub(crate) last_job: Option<String>,
+    runs: u64,
+    skipped: u64,
     /// Computed on demand, so that applying a write never searches a calendar.
     missing_runs: OnceLock<MissingRuns>,
 }
+
+enum MissedRunsLayout {
+    Latest,
+    UpTo(u16),
+    Skip,
+}
+
+impl_encode!(struct ScheduleOutline {
+    cursor, timing, queue, value, metadata, priority, delay, max_len, missed_runs, allows_overlap,
+    is_paused, last_job, runs, skipped; skip missing_runs
+});
+impl_encode!(enum MissedRunsLayout { 1: Latest, 2: UpTo(runs), 3: Skip });
 
 /// The first due times of a schedule that have no job.
 #[derive(Clone, Copy)]
@@ -57,19 +76,16 @@ impl ScheduleOutline {
     /// Returns `None` if this release cannot read the record.
     pub(crate) fn parse(record: &[u8]) -> Option<Self> {
         let reader = ByteReader::new(Bytes::copy_from_slice(record));
-        let (version, fields): (u64, RecordLayout) = decode_all(reader, "schedule").ok()?;
-        (version == RECORD_VERSION).then(|| Self {
-            cursor: fields.cursor,
-            is_paused: fields.is_paused,
-            queue: fields.queue[..].into(),
-            last_job: fields.last_job,
-            skipped: fields.skipped,
-            waits_for_jobs: !fields.allows_overlap
-                && matches!(fields.missed_runs, MissedRunsLayout::UpTo(_)),
-            allows_overlap: fields.allows_overlap,
-            timing: fields.timing,
-            missing_runs: OnceLock::new(),
-        })
+        let (version, whole): (u64, Self) = decode_all(reader, "schedule").ok()?;
+        // A slice would keep the whole record in memory.
+        let queue = Bytes::copy_from_slice(&whole.queue);
+        let outline = Self { queue, value: Bytes::new(), metadata: BTreeMap::new(), ..whole };
+        (version == RECORD_VERSION).then_some(outline)
+    }
+
+    /// Returns whether the cursor stays while the last job is unfinished, instead of skipping runs.
+    pub(crate) fn waits_for_jobs(&self) -> bool {
+        !self.allows_overlap && matches!(self.missed_runs, MissedRunsLayout::UpTo(_))
     }
 
     /// Returns whether [`missing_runs`](Self::missing_runs) has to search a calendar.
@@ -111,36 +127,6 @@ impl ScheduleOutline {
         }
     }
 }
-
-/// The fields of a record in their stored order. A test of `coordination/schedule/` checks it.
-struct RecordLayout {
-    cursor: u64,
-    timing: Timing,
-    queue: Bytes,
-    value: Bytes,
-    metadata: BTreeMap<String, String>,
-    priority: i16,
-    delay: u64,
-    max_len: Option<u64>,
-    missed_runs: MissedRunsLayout,
-    allows_overlap: bool,
-    is_paused: bool,
-    last_job: Option<String>,
-    runs: u64,
-    skipped: u64,
-}
-
-enum MissedRunsLayout {
-    Latest,
-    UpTo(u16),
-    Skip,
-}
-
-impl_encode!(struct RecordLayout {
-    cursor, timing, queue, value, metadata, priority, delay, max_len, missed_runs, allows_overlap,
-    is_paused, last_job, runs, skipped
-});
-impl_encode!(enum MissedRunsLayout { 1: Latest, 2: UpTo(runs), 3: Skip });
 
 /// Returns the time in the id of a scheduled job.
 pub(crate) fn due_time_of(job_id: &str) -> Option<u64> {

@@ -549,7 +549,7 @@ fn a_member_reads_the_records_of_a_runner() {
         let kv = bench.store.get(record_key("a").unwrap()).wait().unwrap().kv.unwrap();
         let outline = ScheduleOutline::parse(kv.value()).unwrap();
         assert_eq!((outline.cursor, &*outline.queue), (11 * HOUR, &b"q"[..]));
-        assert_eq!((outline.is_paused, outline.waits_for_jobs), (true, waits));
+        assert_eq!((outline.is_paused, outline.waits_for_jobs()), (true, waits));
         assert_eq!(outline.last_job, bench.info("a").last_job);
         assert_eq!(outline.missing_runs().unhandled, Some(12 * HOUR));
     }

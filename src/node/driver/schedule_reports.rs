@@ -173,7 +173,7 @@ fn find_stall(
     let missing = outline.missing_runs();
     let is_late = |due: Option<u64>| due.is_some_and(|due| is_overdue(due, wall_time));
     let is_unhandled = is_late(missing.unhandled);
-    let is_waiting = is_unhandled && outline.waits_for_jobs;
+    let is_waiting = is_unhandled && outline.waits_for_jobs();
     let is_skipping = missing.keeps_skipping;
     if (is_waiting || is_skipping || is_late(missing.skipped))
         && let Some((queue, state)) = find_unfinished_job(machine, key, outline)

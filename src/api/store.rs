@@ -137,8 +137,8 @@ impl Store {
     /// Returns a handle whose writes get a share of their own when the node is busy.
     ///
     /// All names get equal shares of the cost of the writes, and so do the handles without a name
-    /// together. Use this if one node serves several tenants. On a [client](crate::client), it has
-    /// no effect: the member uses the name of the client.
+    /// together. Use this if one node serves several tenants. On a [client](crate::client), the
+    /// names divide the one share that the member gives to the name of the client.
     ///
     /// ```
     /// # futures_executor::block_on(async {

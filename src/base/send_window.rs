@@ -41,10 +41,6 @@ impl SendWindow {
         self.min.saturating_add(delivered).min(self.max).saturating_sub(self.in_flight)
     }
 
-    pub fn in_flight(&self) -> usize {
-        self.in_flight
-    }
-
     pub fn on_sent(&mut self, amount: usize) {
         self.sent_now = self.sent_now.saturating_add(amount);
         self.in_flight = self.in_flight.saturating_add(amount);

@@ -33,6 +33,18 @@ pub struct RequestLoad {
     pub bytes: usize,
 }
 
+impl RequestLoad {
+    pub fn add(&mut self, bytes: usize) {
+        self.count += 1;
+        self.bytes += bytes;
+    }
+
+    pub fn remove(&mut self, bytes: usize) {
+        self.count -= 1;
+        self.bytes -= bytes;
+    }
+}
+
 /// The reserve of one node or client. Each pool can exceed its size in bytes by one request.
 #[derive(Debug)]
 pub struct HolderReserve {
@@ -67,11 +79,8 @@ impl HolderReserve {
         {
             return None;
         }
-        let ReserveUse { total, by_holder } = &mut *used;
-        for load in [total, by_holder.entry(holder).or_default()] {
-            load.count += 1;
-            load.bytes += bytes;
-        }
+        used.total.add(bytes);
+        used.by_holder.entry(holder).or_default().add(bytes);
         Some(ReserveSlot { reserve: Arc::clone(self), holder, bytes })
     }
 
@@ -100,14 +109,11 @@ pub struct ReserveSlot {
 impl Drop for ReserveSlot {
     fn drop(&mut self) {
         let mut used = self.reserve.pool(self.holder).lock();
-        let ReserveUse { total, by_holder } = &mut *used;
-        let own = by_holder.get_mut(&self.holder).expect("`take` has added the holder");
-        for load in [total, &mut *own] {
-            load.count -= 1;
-            load.bytes -= self.bytes;
-        }
+        used.total.remove(self.bytes);
+        let own = used.by_holder.get_mut(&self.holder).expect("`take` has added the holder");
+        own.remove(self.bytes);
         if own.count == 0 {
-            by_holder.remove(&self.holder);
+            used.by_holder.remove(&self.holder);
         }
     }
 }

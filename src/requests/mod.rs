@@ -18,7 +18,8 @@
 //! | `leaderships.rs` | the elections that a backend leads |
 //! | `holder_reserve.rs` | the room for the requests of guards while a backend is overloaded |
 //! | `quota.rs` | the check that rejects a write if the store is full |
-//! | `fair_queue.rs` | the order of the writes that wait, on a member and on a client |
+//! | `pending_request.rs` | a request that a backend has accepted |
+//! | `gate.rs` | which write goes next, on a member and on a client |
 //! | `writes.rs` | the writes whose outcome is not known yet |
 //! | `timers.rs` | the timers of callers, and the deadlines of requests |
 //! | `lag.rs` | how late the responses arrive, which limits the entries into wait queues |
@@ -36,12 +37,13 @@
 
 mod backend;
 mod caller_state;
-mod fair_queue;
+mod gate;
 mod holder_reserve;
 mod key_queues;
 mod lag;
 mod leaderships;
 pub mod leases;
+mod pending_request;
 pub mod quota;
 mod request;
 mod slow_calls;
@@ -60,7 +62,7 @@ pub use self::backend::{
     shutdown_error, stopping_error,
 };
 pub use self::caller_state::CallerState;
-pub use self::fair_queue::{FairQueue, FlowId, FlowKind, QueuedWrite, WriteBacklog};
+pub use self::gate::{Gate, MIN_WINDOW_COST, Ticket, WriteClass};
 pub use self::holder_reserve::{
     HolderId, HolderReserve, RESERVE_DIVISOR, RequestLoad, ReserveSlot,
 };
@@ -80,6 +82,7 @@ pub use self::leases::managed::{
 pub use self::leases::pending_deletions::must_repeat_cleanup;
 pub use self::leases::shared::{SessionKey, SharedLease};
 pub use self::leases::{LeaseAgent, LeaseWrite};
+pub use self::pending_request::PendingRequest;
 pub use self::request::control::{ControlRequest, InitialData};
 pub use self::request::read::{
     ChunkPage, ChunkQuery, Freshness, HashResult, KeyHash, Lookup, MAX_NAMED_LEASES, ReadRequest,

@@ -25,7 +25,7 @@
 //! freed. The third row's limit is lower than the second row's, which keeps these writes from using
 //! up the reserve of the second row.
 
-use super::Limits;
+use super::{Limits, PendingRequest};
 use crate::base::vec_map::VecSet;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, MvccReader};
@@ -33,7 +33,7 @@ use crate::state_machine::queue::{
     ClaimCommand, JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES, slots_key,
 };
 use crate::state_machine::reserved::protected_prefix;
-use crate::state_machine::{Command, is_holder_key, keyless_command, txn};
+use crate::state_machine::{Command, STEP_COST, StateMachine, is_holder_key, keyless_command, txn};
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
@@ -76,6 +76,19 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
          {remedy}"
     );
     Err(Error::new(ErrorKind::NoSpace, message))
+}
+
+/// Checks a write that has waited, because earlier writes may have used up the space.
+pub fn check_again(limits: &Limits, machine: &StateMachine, write: &PendingRequest) -> Result<()> {
+    let mvcc = machine.mvcc();
+    // If the store is far below its quota, the write fits in any case, so skip decoding it.
+    let free = limits.quota_bytes.saturating_sub(mvcc.live_bytes() + mvcc.history_bytes());
+    if free <= write.ticket.cost.saturating_add(STEP_COST) as u64
+        && let Some(Ok((command, _))) = write.request.command().map(|command| command.decode())
+    {
+        return check(limits, &machine.reader(), &command);
+    }
+    Ok(())
 }
 
 /// Returns how many holder keys one transaction can put if the store is full. Each key has

@@ -65,9 +65,9 @@ fn is_hex_of(digits: &[u8], lease: LeaseId) -> bool {
 
 /// Returns whether `key`, attached to `lease`, is a wait queue entry or marks a shard's owner.
 pub fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
-    let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    is_entry_name(name, lease)
-        || (lease != LeaseId::new(0) && ReservedKind::Shards.split(key).is_some())
+    let name = || key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    lease != LeaseId::new(0)
+        && (is_entry_name(name(), lease) || ReservedKind::Shards.split(key).is_some())
 }
 
 impl PutCommand {

@@ -13,6 +13,7 @@ mod controllers;
 mod crashes;
 mod dropped_calls;
 mod failover;
+mod floods;
 mod full_disks;
 mod groups;
 mod hot_keys;

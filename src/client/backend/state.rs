@@ -174,11 +174,13 @@ impl ClientState {
         let mut submission = submission.take().expect("it was checked");
         submission.start(self.cx.now);
 
-        let Submission { request, timeout, response, .. } = submission;
+        let Submission { request, timeout, response, share } = submission;
         let deadline = self.cx.now.after(timeout);
         let cx = &mut self.cx;
         match request {
-            Request::Write(write) => self.writes.add(cx, write, deadline, response),
+            Request::Write(_) => {
+                self.writes.add(cx, Submission { request, timeout, share, response });
+            }
             Request::Read(ReadRequest::Joined(_)) => {
                 self.lookups.add(cx, None, LookupKind::Connect(deadline), response);
             }

@@ -3,9 +3,10 @@
 //!
 //! Each write names the client's origin (`origin.rs`), under which every member records the
 //! responses to the client's last [`CLIENT_WINDOW`] writes. So a write is applied only once,
-//! even if the client sends it through several members. Writes beyond that window wait in the
-//! client, in a [`FairQueue`] as on a member. Lease renewals are harmless to repeat, so they need
-//! no origin and overtake all other writes.
+//! even if the client sends it through several members. Lease renewals are harmless to repeat,
+//! so they need no origin and overtake all other writes.
+//!
+//! A client has a [`Gate`] like a member, because its member cannot learn that a caller has gone.
 //!
 //! The cluster evicts unused origins. The client requests a new origin only after a member has
 //! reported the eviction and all writes in flight have been answered. A write that only the
@@ -25,26 +26,29 @@ use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
 use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
 use crate::error::{Error, ErrorKind, WriteOutcome};
 use crate::requests::{
-    AgentContext, FairQueue, FlowId, FlowKind, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites,
-    QueuedWrite, RequestId, Response, ResponseSender, ResponseValue, WriteOwner, WriteRequest,
-    must_repeat_cleanup, write,
+    AgentContext, Gate, LeaseAgent, LeaseWrite, MIN_WINDOW_COST, PendingRequest, PendingWrite,
+    PendingWrites, Request, RequestId, Response, ResponseValue, Submission, Ticket, WriteClass,
+    WriteOwner, WriteRequest, must_repeat_cleanup, write,
 };
 use crate::state_machine::{
-    CLIENT_WINDOW, CommandResponse, EncodedCommand, QueueBusy, Rejection, Turn, header_origin,
-    without_header,
+    CLIENT_WINDOW, CommandResponse, QueueBusy, Rejection, Turn, header_origin, without_header,
 };
 use crate::transport::Lane;
 
 /// The request id reserved for ending the sessions. It cannot collide: callers' ids start at 1.
 const END_SESSIONS: RequestId = RequestId(0);
 
+/// The cost of a write is its size up to this limit, so that three writes always fit into the
+/// window. With fewer, the links to the member, to the Raft leader and back would work in turns.
+const MAX_WRITE_COST: usize = MIN_WINDOW_COST.div_ceil(3);
+
 pub(super) struct ClientWrites {
     pending: PendingWrites,
     pub(super) leases: LeaseAgent,
     pub(super) origin: OriginKeeper,
-    callers: BTreeMap<RequestId, WriteCaller>,
-    /// The callers' writes that wait because `pending` is full.
-    backlog: FairQueue<BacklogWrite>,
+    gate: Gate,
+    /// The writes that have passed the gate. Their payloads have been moved to `pending`.
+    callers: BTreeMap<RequestId, PendingRequest>,
     /// The size of the writes of `callers`.
     bytes: usize,
     /// Whether the last `send` has skipped a write, because the client had no origin, or because
@@ -53,137 +57,85 @@ pub(super) struct ClientWrites {
     have_sessions_ended: bool,
 }
 
-/// A caller's write that has not been moved to `ClientWrites::pending` yet.
-struct BacklogWrite {
-    request: WriteRequest,
-    deadline: Instant,
-    response: ResponseSender,
-    was_oldest: bool,
-}
-
-impl QueuedWrite for BacklogWrite {
-    fn command(&self) -> Option<&EncodedCommand> {
-        if let WriteRequest::Command(command) = &self.request { Some(command) } else { None }
-    }
-
-    fn response(&self) -> &ResponseSender {
-        &self.response
-    }
-
-    fn bytes(&self) -> usize {
-        self.request.payload_bytes()
-    }
-
-    /// A write takes its size, and one of the few places in the window.
-    fn cost(&self) -> usize {
-        self.bytes().max(MAX_FLIGHT_BYTES / CLIENT_WINDOW)
-    }
-
-    fn set_was_oldest(&mut self, was_oldest: bool) {
-        self.was_oldest = was_oldest;
-    }
-}
-
-struct WriteCaller {
-    response: ResponseSender,
-    bytes: usize,
-    kind: WriteKind,
-    /// Whether the write has left the backlog as its oldest one.
-    was_oldest: bool,
-}
-
-/// What the member does besides proposing a write.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum WriteKind {
-    Plain,
-    /// It responds to a compaction only after it has freed the memory.
-    Physical,
-    /// It first checks that the entry of a wait queue need not wait.
-    Try,
-}
-
 impl ClientWrites {
     pub(super) fn new(heartbeat: Duration) -> Self {
         Self {
             pending: PendingWrites::new(),
             leases: LeaseAgent::new(heartbeat),
             origin: OriginKeeper::new(),
+            gate: Gate::new(MAX_FLIGHT_BYTES),
             callers: BTreeMap::new(),
-            backlog: FairQueue::default(),
             bytes: 0,
             has_skipped: false,
             have_sessions_ended: false,
         }
     }
 
-    pub(super) fn add(
-        &mut self,
-        cx: &mut ClientContext,
-        request: WriteRequest,
-        deadline: Instant,
-        response: ResponseSender,
-    ) {
-        cx.has_tied_leases |=
-            matches!(&request, WriteRequest::OpenLease(open) if open.opening.is_tied);
+    pub(super) fn add(&mut self, cx: &mut ClientContext, submission: Submission) {
+        let mut write = PendingRequest::new(submission, cx.now);
+        if let Request::Write(WriteRequest::OpenLease(open)) = &write.request {
+            cx.has_tied_leases |= open.opening.is_tied;
+        }
         cx.has_output = true;
-        let is_renewal = matches!(request, WriteRequest::KeepAlive(_));
-        let write = BacklogWrite { request, deadline, response, was_oldest: false };
-        if is_renewal || (self.backlog.len() == 0 && self.has_room()) {
+        if Gate::is_bypassed_by(&write.request) {
+            return self.start(cx, write);
+        }
+        write.ticket = Ticket::new(&write.request, write.bytes);
+        write.ticket.cost = write.bytes.min(MAX_WRITE_COST);
+        self.gate.advance(cx.now, cx.limits.election_timeout);
+        let class = write.ticket.class;
+        if self.gate.is_free_for(class) && self.open_classes()(class) {
             self.start(cx, write);
         } else {
-            cx.add_deadline(deadline);
-            let flow = FlowId { share: None, kind: FlowKind::of(&write) };
-            self.backlog.push(write, flow);
+            cx.add_deadline(write.deadline());
+            self.gate.push(write);
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.pending.len() < CLIENT_WINDOW && self.bytes < MAX_FLIGHT_BYTES
+    /// Returns a function that tells whether the limits of the member leave room for a class.
+    fn open_classes(&self) -> impl Fn(WriteClass) -> bool + use<> {
+        let has_slot = self.pending.len() < CLIENT_WINDOW;
+        let has_bytes = self.bytes < MAX_FLIGHT_BYTES;
+        move |class| has_slot && (has_bytes || class <= WriteClass::Small)
     }
 
     /// Passes a caller's write to the agent.
-    fn start(&mut self, cx: &mut ClientContext, write: BacklogWrite) {
-        let BacklogWrite { request, deadline, response, was_oldest } = write;
+    fn start(&mut self, cx: &mut ClientContext, mut write: PendingRequest) {
         let id = RequestId(cx.next_id());
-        let bytes = request.payload_bytes();
-        let kind = match &request {
-            WriteRequest::Compact(_) => WriteKind::Physical,
-            WriteRequest::Command(command) if command.is_try => WriteKind::Try,
-            _ => WriteKind::Plain,
-        };
-        self.callers.insert(id, WriteCaller { response, bytes, kind, was_oldest });
-        self.bytes += bytes;
-        match request {
-            WriteRequest::KeepAlive(write::KeepAlive { lease }) => {
-                self.leases.keep_alive(cx, id, lease, deadline);
+        let deadline = write.deadline();
+        self.gate.start(write.ticket);
+        self.bytes += write.bytes;
+        match &mut write.request {
+            Request::Write(WriteRequest::KeepAlive(write::KeepAlive { lease })) => {
+                self.leases.keep_alive(cx, id, *lease, deadline);
             }
-            WriteRequest::OpenLease(write::OpenLease { opening }) => {
-                self.leases.open(cx, &mut self.pending, id, *opening, deadline);
+            Request::Write(WriteRequest::OpenLease(write::OpenLease { opening })) => {
+                self.leases.open(cx, &mut self.pending, id, opening.take(), deadline);
             }
-            WriteRequest::Command(command) | WriteRequest::Compact(write::Compact { command }) => {
-                let pushed = self.pending.push(cx, WriteOwner::Caller(id), command, deadline);
-                pushed.expect("the window has room");
+            Request::Write(
+                WriteRequest::Command(command) | WriteRequest::Compact(write::Compact { command }),
+            ) => {
+                let owner = WriteOwner::Caller(id);
+                if let Err(error) = self.pending.push(cx, owner, command.take(), deadline) {
+                    cx.respond(id, Response::Failed(error));
+                }
             }
-            WriteRequest::Leave(_) => unreachable!("a client admits no {request:?}"),
+            request => unreachable!("a client admits no {request:?} as a write"),
         }
+        self.callers.insert(id, write);
     }
 
-    /// Moves writes from `backlog` to `pending`, until the writes in flight reach their maximum
-    /// number or size.
+    /// Starts the writes for which the gate and the dedup window have room.
     ///
     /// Then `leases` adds its own writes, such as renewals and cleanup.
     pub(super) fn maintain(&mut self, cx: &mut ClientContext) {
+        self.gate.advance(cx.now, cx.limits.election_timeout);
         self.take_responses(cx);
-        while self.backlog.len() > 0 && self.has_room() {
-            let abandoned = self.backlog.discard_abandoned();
-            if abandoned.is_empty()
-                && let Some((write, _)) = self.backlog.pop()
-            {
-                self.start(cx, write);
-            }
-            for write in abandoned {
-                cx.fail(write.response, Error::dropped_write());
-            }
+        while let Some(write) = self.gate.pop(self.open_classes()) {
+            self.start(cx, write);
+        }
+        for (write, error) in self.gate.failed.drain(..) {
+            cx.fail(write.response, error);
         }
         self.leases.maintain(cx, &mut self.pending);
     }
@@ -225,14 +177,15 @@ impl ClientWrites {
                 continue;
             }
             let write = self.pending.get(sequence).expect("the write is pending");
-            let kind = match write.owner {
-                WriteOwner::Caller(id) => self.callers[&id].kind,
-                _ => WriteKind::Plain,
+            let request = match write.owner {
+                WriteOwner::Caller(id) => Some(&self.callers[&id].request),
+                _ => None,
             };
-            let is_physical = kind == WriteKind::Physical;
+            let is_physical = matches!(request, Some(Request::Write(WriteRequest::Compact(_))));
             // A later attempt could find the queue busy with the entry of an earlier one.
-            let is_try =
-                kind == WriteKind::Try && write.attempts == 1 && cx.info.format >= Format::SECOND;
+            let is_try = request.and_then(Request::command).is_some_and(|command| command.is_try)
+                && write.attempts == 1
+                && cx.info.format >= Format::SECOND;
             let watermark = self.pending.oldest_sequence();
             let timeout = write.deadline.since(cx.now);
             let origin = origin.unwrap_or_default();
@@ -358,23 +311,21 @@ impl ClientWrites {
 
         let reason =
             cx.unavailability().unwrap_or_else(|| "while earlier writes were pending".to_owned());
-        for write in self.backlog.remove_where(|write| write.deadline <= cx.now) {
+        for write in self.gate.expire(cx.now) {
             let text = format!("the write was not applied: its deadline passed {reason}");
             cx.fail(write.response, Error::new(ErrorKind::Timeout, text));
         }
-        if let Some(deadline) = self.backlog.iter().map(|write| write.deadline).min() {
-            cx.add_deadline(deadline);
-        }
+        cx.add_deadline(self.gate.next_deadline());
     }
 
     /// Fails all callers' writes. Internal writes, such as cleanup, stay pending for the next link.
     pub(super) fn fail_callers(&mut self, cx: &mut ClientContext, error: &Error) {
         self.fail_where(cx, |write| write.owner.is_caller().then(|| error.clone()));
-        self.fail_backlog(cx, error);
+        self.fail_waiting(cx, error);
     }
 
-    fn fail_backlog(&mut self, cx: &mut ClientContext, error: &Error) {
-        for write in self.backlog.remove_where(|_| true) {
+    fn fail_waiting(&mut self, cx: &mut ClientContext, error: &Error) {
+        for write in self.gate.remove_where(|_| true) {
             cx.fail(write.response, error.clone());
         }
     }
@@ -403,9 +354,7 @@ impl ClientWrites {
             self.have_sessions_ended |= id == END_SESSIONS;
             if let Some(caller) = self.callers.remove(&id) {
                 self.bytes -= caller.bytes;
-                if caller.was_oldest {
-                    self.backlog.on_oldest_ended(None, &caller.response);
-                }
+                self.gate.on_response(&caller, &response);
                 cx.wakeups.responses.push((caller.response, response));
             }
         }
@@ -428,7 +377,7 @@ impl ClientWrites {
         self.take_responses(cx);
         self.leases.holders.close();
         self.leases.end_where(cx, |_| true);
-        self.fail_backlog(cx, end);
+        self.fail_waiting(cx, end);
         for caller in std::mem::take(&mut self.callers).into_values() {
             cx.fail(caller.response, end.clone().with_unknown_outcome());
         }
@@ -436,11 +385,11 @@ impl ClientWrites {
 
     /// Returns the number of callers that wait.
     pub(super) fn len(&self) -> usize {
-        self.callers.len() + self.backlog.len()
+        self.callers.len() + self.gate.load().count
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.backlog.bytes()
+        self.bytes + self.gate.load().bytes
     }
 }
 

@@ -25,12 +25,13 @@ use crate::state_machine::Effect;
 use super::held_requests::HeldRequests;
 use super::holder_reports::HolderReports;
 use super::job_reports::JobReports;
-use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
+use super::mailbox::{Mailbox, MailboxBatch};
 use super::responses::Responses;
 use super::schedule_reports::{ScheduleReports, ScheduleStall};
 use super::slow_requests::SlowRequests;
 use super::waiters::Waiters;
 use super::write_queue::WriteQueue;
+use crate::requests::PendingRequest;
 
 /// The capacity to which the queues of envelopes and effects shrink after an iteration. The mailbox
 /// limits only the bytes of envelopes, so a burst of small ones can make their queue very long.
@@ -122,15 +123,15 @@ impl Driver {
         }
         self.batch.envelopes.shrink_to(KEPT_ITEMS);
 
-        self.write_queue.expire(now, &self.core);
+        self.write_queue.begin_iteration(now, &self.core);
         while let Some(request) =
-            self.next_request(now, mailbox).or_else(|| self.next_reservation(now, mailbox))
+            self.next_request(mailbox).or_else(|| self.next_reservation(now, mailbox))
         {
             if let Some(input) = self.register_request(now, request, mailbox) {
                 self.core.handle(now, input)?;
             }
         }
-        for (request, error) in self.write_queue.failed.drain(..) {
+        for (request, error) in self.write_queue.gate.failed.drain(..) {
             self.responses.push(request, Response::Failed(error));
         }
 
@@ -147,7 +148,7 @@ impl Driver {
             }
         }
 
-        self.write_queue.observe(now, self.core.machine());
+        self.write_queue.end_iteration(now, self.core.machine());
         let is_idle = self.pending_requests.is_empty() && self.write_queue.len() == 0;
         self.held.end_iteration(now, &mut self.core, is_idle, &mut self.responses);
         self.slow.end_iteration(now, &self.core, &mut self.responses.responses);
@@ -201,14 +202,14 @@ impl Driver {
 
     /// Returns the next request for the core. Writes go through `write_queue`, which may hold them
     /// back.
-    fn next_request(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
+    fn next_request(&mut self, mailbox: &Mailbox) -> Option<PendingRequest> {
         let machine = self.core.machine();
         while let Some(request) = self.batch.requests.pop_front() {
             if let Some(admitted) = self.write_queue.admit(request, machine, mailbox) {
                 return Some(admitted);
             }
         }
-        self.write_queue.pop(now, machine)
+        self.write_queue.pop(machine)
     }
 
     /// Returns the next reservation of a job for the core, as a write of this member.
@@ -316,7 +317,7 @@ impl Driver {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests.try_remove(index).expect("a request has one response");
         self.waiters.jobs.on_response(request_id);
-        self.write_queue.on_response(&pending, &response);
+        self.write_queue.gate.on_response(&pending, &response);
         // After a large batch, most of the core's remaining outputs are responses. Reserve room for
         // all of them now, so that the vector is not reallocated repeatedly.
         self.responses.responses.reserve(self.core.output_count() + 1);

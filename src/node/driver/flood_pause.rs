@@ -1,81 +1,118 @@
-//! Shares the time of the log between a flood of large values and the small writes beside it.
+//! Shares the time of the log between expensive writes and the small writes of all members.
 //!
-//! A window of its own lets a small write enter the log at once. But it then waits there for
-//! megabytes of earlier entries, so a caller in a loop completes one write for each window of the
-//! flood. Therefore a member sends a flood in rounds. After each round it pauses for as long as the
-//! round took, but only while small writes keep arriving, from any member.
+//! The gate lets a small write enter the log immediately. But the write then waits there for a
+//! large command, or for megabytes of earlier entries. A caller in a loop would complete only one
+//! write for each window of a flood. Therefore a member sends expensive writes in rounds, and
+//! pauses after each round for as long as the round took.
+//!
+//! A round is a large command of any member, or a window of a flood if a small write is applied
+//! beside it. A *flood* is a backlog of medium writes that together cost as much as a large one.
 
 use std::time::Duration;
 
 use crate::base::time::Instant;
+use crate::requests::{Gate, WriteClass};
+use crate::state_machine::{SMALL_WRITE_BYTES, STEP_COST, StateMachine};
 
-/// A pause ends early if this part of it passes without a small write.
+/// The pause of a flood ends early if this part of it passes without a small write. Otherwise rare
+/// small writes would take half of the capacity.
 const IDLE_DIVISOR: u32 = 8;
 
-/// A round that takes longer has no pause. It may wait for a lost write, or for a leader.
-const MAX_ROUND: Duration = Duration::from_millis(500);
+/// The longest pause. A round can include a long wait for a Raft leader.
+const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct FloodPause {
     phase: FloodPhase,
-    /// When the current round or pause began.
+    /// When `phase` began.
     since: Instant,
+    is_flooded: bool,
     /// The number of small writes that this member has applied, and when it last changed.
     small_writes: u64,
     small_write_at: Instant,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum FloodPhase {
     #[default]
     Sending,
-    /// The member waits for the writes of the round that are in flight.
-    Draining,
-    /// The member waits for up to this long.
-    Paused(Duration),
+    /// The member waits for the end of the round.
+    Draining { has_large: bool },
+    /// The member waits for `length`, or until no small write was applied for `max_idle`.
+    Paused { length: Duration, max_idle: Duration },
 }
 
 /// The state of a member at the end of an iteration.
-#[derive(Clone, Copy)]
-pub(super) struct FloodState {
-    pub(super) is_flooded: bool,
-    pub(super) is_window_empty: bool,
-    pub(super) small_writes: u64,
+#[derive(Clone, Copy, Default)]
+struct FloodState {
+    is_flooded: bool,
+    has_medium_in_flight: bool,
+    has_large_in_flight: bool,
+    small_writes: u64,
 }
 
 impl FloodPause {
-    pub(super) fn observe(&mut self, now: Instant, state: FloodState) {
-        if self.small_writes != state.small_writes {
-            self.small_writes = state.small_writes;
-            self.small_write_at = now;
-        }
-        if !state.is_flooded || self.ends_at().is_some_and(|end| end <= now) {
-            self.phase = FloodPhase::Sending;
-            self.since = now;
-            return;
-        }
-        match self.phase {
-            FloodPhase::Sending if self.small_write_at > self.since => {
-                self.phase = FloodPhase::Draining;
-            }
-            FloodPhase::Draining if state.is_window_empty => {
-                self.phase = FloodPhase::Paused(now.since(self.since));
-                self.since = now;
-            }
-            _ => {}
+    pub(super) fn is_open(&self, class: WriteClass) -> bool {
+        let is_sending = self.phase == FloodPhase::Sending;
+        match class {
+            WriteClass::Urgent | WriteClass::Small => true,
+            WriteClass::Medium => is_sending || !self.is_flooded,
+            WriteClass::Large => is_sending,
+            WriteClass::Held => false,
         }
     }
 
-    /// Returns when the flood continues unless something happens, or `None` if it may be sent now.
-    pub(super) fn ends_at(&self) -> Option<Instant> {
-        match self.phase {
-            FloodPhase::Sending => None,
-            FloodPhase::Draining => Some(self.since.after(MAX_ROUND)),
-            FloodPhase::Paused(length) => {
-                let idle_at = self.small_write_at.max(self.since).after(length / IDLE_DIVISOR);
-                Some(idle_at.min(self.since.after(length)))
-            }
+    pub(super) fn observe(&mut self, now: Instant, gate: &Gate, machine: &StateMachine) {
+        let medium = gate.waiting(WriteClass::Medium);
+        let state = FloodState {
+            // Entries that are small themselves must not pause for each other.
+            is_flooded: medium.bytes >= STEP_COST.max(medium.count * 2 * SMALL_WRITE_BYTES),
+            has_medium_in_flight: gate.in_flight(WriteClass::Medium) > 0,
+            has_large_in_flight: gate.in_flight(WriteClass::Large) > 0
+                || machine.unfinished_since().is_some(),
+            small_writes: machine.small_writes(),
+        };
+        self.update(now, state);
+    }
+
+    fn update(&mut self, now: Instant, state: FloodState) {
+        let has_small_write = self.small_writes != state.small_writes;
+        if has_small_write {
+            self.small_writes = state.small_writes;
+            self.small_write_at = now;
         }
+        self.is_flooded = state.is_flooded;
+        self.phase = match self.phase {
+            FloodPhase::Draining { ref mut has_large } => {
+                *has_large |= state.has_large_in_flight;
+                if state.has_large_in_flight || (state.is_flooded && state.has_medium_in_flight) {
+                    return;
+                }
+                let length = now.since(self.since).min(MAX_PAUSE);
+                // A large command postpones small writes, which then need time to arrive again.
+                let max_idle = if *has_large { length } else { length / IDLE_DIVISOR };
+                FloodPhase::Paused { length, max_idle }
+            }
+            _ if state.has_large_in_flight => FloodPhase::Draining { has_large: true },
+            FloodPhase::Sending if state.is_flooded && has_small_write => {
+                FloodPhase::Draining { has_large: false }
+            }
+            _ => return,
+        };
+        self.since = now;
+    }
+
+    /// Ends the pause if its time is over.
+    pub(super) fn expire(&mut self, now: Instant) {
+        if self.ends_at().is_some_and(|end| end <= now) {
+            self.phase = FloodPhase::Sending;
+        }
+    }
+
+    /// Returns when the pause ends unless a small write extends it, or `None` outside a pause.
+    pub(super) fn ends_at(&self) -> Option<Instant> {
+        let FloodPhase::Paused { length, max_idle } = self.phase else { return None };
+        Some(self.small_write_at.max(self.since).after(max_idle).min(self.since.after(length)))
     }
 }
 
@@ -87,19 +124,19 @@ mod tests {
         Instant::default().after(Duration::from_millis(millis))
     }
 
-    fn flood(small_writes: u64) -> FloodState {
-        FloodState { is_flooded: true, is_window_empty: false, small_writes }
+    fn drained(small_writes: u64) -> FloodState {
+        FloodState { is_flooded: true, small_writes, ..FloodState::default() }
     }
 
-    fn drained(small_writes: u64) -> FloodState {
-        FloodState { is_window_empty: true, ..flood(small_writes) }
+    fn flood(small_writes: u64) -> FloodState {
+        FloodState { has_medium_in_flight: true, ..drained(small_writes) }
     }
 
     /// Returns the state after a round of 80 ms.
     fn paused() -> FloodPause {
         let mut pause = FloodPause::default();
-        pause.observe(at(1), flood(1));
-        pause.observe(at(80), drained(1));
+        pause.update(at(0), flood(1));
+        pause.update(at(80), drained(1));
         pause
     }
 
@@ -109,9 +146,9 @@ mod tests {
         let mut alone = FloodPause::default();
         let mut calm = paused();
         for millis in 81..90 {
-            alone.observe(at(millis), drained(0));
-            calm.observe(at(millis), FloodState { is_flooded: false, ..drained(millis) });
-            assert_eq!([alone.ends_at(), calm.ends_at()], [None; 2]);
+            alone.update(at(millis), drained(0));
+            calm.update(at(millis), FloodState { is_flooded: false, ..drained(millis) });
+            assert!(alone.is_open(WriteClass::Medium) && calm.is_open(WriteClass::Medium));
         }
     }
 
@@ -120,8 +157,9 @@ mod tests {
     fn a_pause_lasts_as_long_as_its_round() {
         let mut pause = paused();
         for millis in 81..=160 {
-            pause.observe(at(millis), drained(millis));
-            assert_eq!(pause.ends_at().is_some(), millis < 160, "at {millis} ms");
+            pause.expire(at(millis));
+            assert_eq!(pause.is_open(WriteClass::Medium), millis == 160, "at {millis} ms");
+            pause.update(at(millis), drained(millis));
         }
     }
 
@@ -131,17 +169,22 @@ mod tests {
         let mut pause = paused();
         assert_eq!(pause.ends_at(), Some(at(90)));
         for millis in [90, 91] {
-            pause.observe(at(millis), drained(1));
-            assert_eq!(pause.ends_at(), None);
+            pause.expire(at(millis));
+            pause.update(at(millis), drained(1));
+            assert!(pause.is_open(WriteClass::Medium));
         }
     }
 
+    /// SEL-22: The medium writes are no flood, so they neither pause nor lengthen the round.
     #[test]
-    fn a_lost_write_does_not_stop_a_flood() {
-        let mut pause = FloodPause::default();
-        for (millis, end) in [(1, Some(500)), (499, Some(500)), (500, None)] {
-            pause.observe(at(millis), flood(millis));
-            assert_eq!(pause.ends_at(), end.map(at));
+    fn a_large_command_has_its_whole_pause_of_up_to_three_seconds() {
+        for (took, end) in [(80, 160), (10_000, 13_000)] {
+            let medium = FloodState { has_medium_in_flight: true, ..FloodState::default() };
+            let mut pause = FloodPause::default();
+            pause.update(at(0), FloodState { has_large_in_flight: true, ..medium });
+            pause.update(at(took), medium);
+            assert_eq!(pause.ends_at(), Some(at(end)));
+            assert!(pause.is_open(WriteClass::Medium) && !pause.is_open(WriteClass::Large));
         }
     }
 }

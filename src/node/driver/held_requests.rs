@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use super::lookups;
-use super::mailbox::PendingRequest;
 use super::responses::Responses;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
@@ -11,6 +10,7 @@ use crate::cluster::lifecycle::Core;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind};
+use crate::requests::PendingRequest;
 use crate::requests::{
     ControlRequest, ReadRequest, Request, Response, TypedRequest, WriteRequest, read,
 };

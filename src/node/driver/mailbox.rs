@@ -8,11 +8,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
-
-use super::write_queue::WriteCost;
 use crate::base::entry::EntryPages;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
@@ -23,37 +19,15 @@ use crate::cluster::io::Input;
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{
-    ControlRequest, HolderReserve, RESERVE_DIVISOR, ReadRequest, Request, RequestLoad,
-    ResponseSender, StageMark, Submission, WaitRequest, WriteRequest, wait,
+    ControlRequest, Gate, HolderReserve, PendingRequest, RESERVE_DIVISOR, ReadRequest, Request,
+    RequestLoad, Submission, WriteRequest,
 };
-use crate::state_machine::SMALL_WRITE_BYTES;
+use crate::state_machine::{EncodedCommand, SMALL_WRITE_BYTES};
 
 /// After a request, the node still counts as busy for this many calls of [`Mailbox::is_busy`].
 ///
 /// This bridges short gaps: a few active callers often have no request pending for a moment.
 const BUSY_CALLS: u32 = 32;
-
-/// A request that has no response yet.
-#[derive(Debug)]
-pub struct PendingRequest {
-    pub request: Request,
-    pub response: ResponseSender,
-    pub(super) timeout: Duration,
-    /// The time of arrival, from which the timeout counts.
-    pub received_at: Instant,
-    /// The size of the request, which counts toward `max_request_bytes` until the response.
-    pub bytes: usize,
-    /// The name under which the write queue groups this caller's writes, such as a client's name.
-    pub share: Option<Bytes>,
-    /// The cost of a write in the write queue (`write_queue.rs`), or 0 for other requests.
-    pub(super) cost: WriteCost,
-    /// Whether the write queue has made the write wait for a snapshot.
-    pub(super) was_held: bool,
-    /// Whether the write has left its queue as the oldest of a plain flow, while its caller waited.
-    pub(super) was_oldest: bool,
-    /// When the request was passed to the core. `None` while it is still queued.
-    pub admitted: Option<StageMark>,
-}
 
 /// While this many reports are queued, new hints (see [`Mailbox::push_hint`]) are dropped.
 const MAX_HINTS: usize = 1024;
@@ -80,33 +54,6 @@ pub struct MailboxBatch {
     /// of its page again ([`EntryPages::detach`]). So only writes in flight keep pages alive, and
     /// the write queue limits those writes.
     pages: EntryPages,
-}
-
-impl PendingRequest {
-    /// Wraps an expired or rejected timer's sender, so that it can be answered like a request.
-    pub fn timer(response: ResponseSender) -> Self {
-        Self {
-            request: wait::Timer.into(),
-            response,
-            timeout: Duration::ZERO,
-            received_at: Instant::default(),
-            bytes: 0,
-            share: None,
-            cost: WriteCost::default(),
-            was_held: false,
-            was_oldest: false,
-            admitted: None,
-        }
-    }
-
-    pub fn is_timer(&self) -> bool {
-        matches!(self.request, Request::Wait(WaitRequest::Timer(_)))
-            || self.request.is_wait_of_loop()
-    }
-
-    pub fn deadline(&self) -> Instant {
-        self.received_at.after(self.timeout)
-    }
 }
 
 impl MailboxBatch {
@@ -165,7 +112,7 @@ impl Mailbox {
     /// Queues a request from a caller, or fails if the mailbox is full or closed.
     pub fn push_request(&self, mut submission: Submission, received_at: Instant) -> Result<()> {
         submission.start(received_at);
-        let Submission { mut request, timeout, share, mut response } = submission;
+        let Submission { request, response, .. } = &mut submission;
         let bytes = request.payload_bytes();
 
         let mut queues = self.queues.lock();
@@ -179,7 +126,7 @@ impl Mailbox {
         // The requests listed here may exceed the limits, because they are rare: the node submits
         // them only when it begins or ends its work, or one at a time per watcher, loop or waiting
         // `transact`.
-        let is_limited = match &request {
+        let is_limited = match &*request {
             Request::Write(write) => !matches!(write, WriteRequest::Leave(_)),
             Request::Read(ReadRequest::Values(values)) => values.is_limited,
             Request::Read(_) => true,
@@ -188,7 +135,7 @@ impl Mailbox {
                 matches!(control, ControlRequest::Bootstrap(_) | ControlRequest::Transfer(_))
             }
         };
-        if is_limited && let Err(overload) = self.check_room(&request, pending) {
+        if is_limited && let Err(overload) = self.check_room(request, pending) {
             response.use_reserve(&self.holder_reserve, bytes, overload)?;
         }
 
@@ -211,18 +158,7 @@ impl Mailbox {
             }
         }
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        queues.requests.push_back(PendingRequest {
-            request,
-            response,
-            timeout,
-            received_at,
-            bytes,
-            share,
-            cost: WriteCost::default(),
-            was_held: false,
-            was_oldest: false,
-            admitted: None,
-        });
+        queues.requests.push_back(PendingRequest::new(submission, received_at));
         self.has_input.store(true, Ordering::Release);
         Ok(())
     }
@@ -233,9 +169,9 @@ impl Mailbox {
     /// one above the limit on the size. The reserve of holders takes nothing from either.
     fn check_room(&self, request: &Request, pending: usize) -> Result<()> {
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
-        let has_reserve = || match request.command() {
-            Some(command) => command.properties.keeps_leases() || command.is_small_release(),
-            None => matches!(request, Request::Write(WriteRequest::KeepAlive(_))),
+        let has_reserve = || {
+            Gate::is_bypassed_by(request)
+                || request.command().is_some_and(EncodedCommand::is_small_release)
         };
         if pending >= max_requests && (!has_reserve() || pending >= self.max_requests()) {
             let text = format!(

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::mailbox::{Mailbox, PendingRequest};
+use super::mailbox::Mailbox;
 use crate::base::application_code::contain_panics;
+use crate::requests::PendingRequest;
 use crate::requests::{ManagedLease, Response, ResponseSender};
 
 /// The name that the log message uses for application code that panics while a response is being

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::mailbox::PendingRequest;
 use crate::base::application_code::log_event;
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
 use crate::error::ErrorKind;
+use crate::requests::PendingRequest;
 use crate::requests::{
     ReadRequest, Request, Response, SlowCallLog, StageClock, StageTimes, WaitStage,
 };

@@ -6,6 +6,7 @@ use super::codec::decode_unstamped;
 use super::{Command, CommandProperties, CommandPurpose};
 use crate::base::codec::Malformed;
 use crate::state_machine::cost::{SMALL_WRITE_BYTES, Workload};
+use crate::state_machine::queue::SMALL_CLAIM_BYTES;
 use crate::state_machine::restriction::Restriction;
 
 /// The bytes of a command, and all that a backend needs to know to queue and send them.
@@ -18,6 +19,8 @@ pub struct EncodedCommand {
     pub payload: BytesMut,
     pub properties: CommandProperties,
     pub workload: Workload,
+    /// Whether the command is short and adds no data, like the entry of a lock or a deletion.
+    pub is_cleanup: bool,
     /// Whether a member relays the command for a client.
     pub is_relayed: bool,
     /// Whether the command is an attempt of a call of `transact`.
@@ -34,8 +37,10 @@ impl EncodedCommand {
 
     pub fn restricted(command: &Command, restriction: &Restriction) -> Self {
         let properties = command.properties();
+        let payload = command.encode_as(properties.format, restriction);
         Self {
-            payload: command.encode_as(properties.format, restriction),
+            is_cleanup: payload.len() <= SMALL_CLAIM_BYTES && !command.adds_data(),
+            payload,
             properties,
             workload: Workload::of(command),
             is_relayed: restriction.client.is_some(),
@@ -46,15 +51,26 @@ impl EncodedCommand {
 
     /// Copies a command that the backend itself repeats. Such a command waits in no queue.
     pub fn repeated(payload: &[u8], properties: CommandProperties) -> Self {
-        let payload = BytesMut::from(payload);
-        let workload = Workload::default();
-        Self { payload, properties, workload, is_relayed: false, is_attempt: false, is_try: false }
+        Self {
+            payload: BytesMut::from(payload),
+            properties,
+            workload: Workload::default(),
+            is_cleanup: true,
+            is_relayed: false,
+            is_attempt: false,
+            is_try: false,
+        }
     }
 
-    /// Returns whether the command is small, and only gives up a lease, a lock or a claim.
+    /// Returns whether the command is small, and ends a lease, the hold of a lock or a claim.
     pub fn is_small_release(&self) -> bool {
         self.properties.purpose == CommandPurpose::Release
-            && self.payload.len() <= SMALL_WRITE_BYTES
+            && self.payload.len() <= SMALL_CLAIM_BYTES
+    }
+
+    /// Returns whether the command is small, and claims jobs. It then stands for many small writes.
+    pub fn is_small_claim(&self) -> bool {
+        self.workload.claimed_queue().is_some() && self.payload.len() <= SMALL_WRITE_BYTES
     }
 
     /// Moves the command out, and leaves its properties with an empty payload.
@@ -63,8 +79,7 @@ impl EncodedCommand {
         Self { payload, workload: std::mem::take(&mut self.workload), ..*self }
     }
 
-    /// Returns a copy of the command. Only a contended key, a full store and a lagging snapshot
-    /// need one.
+    /// Returns a copy of the command. Only a contended key and a full store need one.
     pub fn decode(&self) -> Result<(Command, Restriction), Malformed> {
         decode_unstamped(&self.payload)
     }

@@ -36,10 +36,10 @@ pub enum AllowedSender {
 /// What a command is for. This decides which limits and queues it may pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandPurpose {
-    /// A put, or a transaction that writes. The library never sends one without a wait for its
-    /// response, so a backend may discard it if its caller has gone.
+    /// A put, a deletion, an enqueue, or a transaction that writes. The library never sends one
+    /// without a wait for its response, so a backend may discard it if its caller has gone.
     Update,
-    /// Only gives up a lease, a lock or a claim.
+    /// Gives up a lease or a lock, or ends a claim.
     Release,
     /// Renews leases. A repetition is harmless.
     Renewal,
@@ -84,13 +84,17 @@ impl Command {
                 let clock = if *ttl > 0 { ClockUse::StartsTtl } else { ClockUse::None };
                 CommandProperties { format: put.format(), clock, returns_data: put.prev, ..update }
             }
-            Self::Delete(delete) => CommandProperties { returns_data: delete.prev, ..change },
+            Self::Delete(delete) => CommandProperties { returns_data: delete.prev, ..update },
             Self::Txn(txn) => {
-                let purpose = match txn.released_lease() {
-                    Some(_) => CommandPurpose::Release,
-                    None if txn.is_read_only() => CommandPurpose::Other,
-                    None => CommandPurpose::Update,
-                };
+                let ends_claim = |op: &_| matches!(op, OpCommand::Job(job) if job.ends_claim());
+                let purpose =
+                    if txn.released_lease().is_some() || txn.success.iter().any(ends_claim) {
+                        CommandPurpose::Release
+                    } else if txn.is_read_only() {
+                        CommandPurpose::Other
+                    } else {
+                        CommandPurpose::Update
+                    };
                 let changes_jobs = txn.changes_jobs();
                 CommandProperties {
                     format: txn.format(),
@@ -104,14 +108,20 @@ impl Command {
             Self::Job(job) => CommandProperties {
                 format: job.format(),
                 may_enqueue: job.new_job().is_some(),
-                purpose: job
-                    .released_lease()
-                    .map_or(CommandPurpose::Other, |_| CommandPurpose::Release),
+                purpose: match job.new_job() {
+                    Some(_) => CommandPurpose::Update,
+                    None if job.ends_claim() => CommandPurpose::Release,
+                    None => CommandPurpose::Other,
+                },
                 clock: ClockUse::SetsDeadline,
                 ..change
             },
             Self::Claim(claim) => CommandProperties {
                 format: claim.format(),
+                purpose: match claim.acks[..] {
+                    [] => CommandPurpose::Other,
+                    _ => CommandPurpose::Release,
+                },
                 clock: ClockUse::SetsDeadline,
                 returns_data: true,
                 uses_client_window: !claim.is_standing,

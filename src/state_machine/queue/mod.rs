@@ -344,6 +344,12 @@ impl JobCommand {
         }
     }
 
+    /// Returns whether the command acknowledges, fails or releases claimed jobs.
+    pub(super) fn ends_claim(&self) -> bool {
+        use JobChange::{Ack, Fail, Release, Unclaim};
+        matches!(self.change, Ack { .. } | Fail { .. } | Release { .. } | Unclaim { .. })
+    }
+
     /// Returns the new job, if the command enqueues one.
     pub fn new_job(&self) -> Option<&NewJob> {
         if let JobChange::Enqueue(job) = &self.change { Some(job) } else { None }

@@ -44,7 +44,7 @@ fn set_delay(scenario: &Scenario, delay: Duration) {
 }
 
 /// Returns a cluster in three zones: a message takes 1 ms, and so does a sync.
-fn in_zones(builder: Builder) -> Scenario {
+pub(super) fn in_zones(builder: Builder) -> Scenario {
     let scenario = Scenario::of(builder);
     set_delay(&scenario, MS);
     for name in scenario.cluster.names() {

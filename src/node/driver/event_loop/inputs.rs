@@ -5,8 +5,9 @@ use crate::base::time::Instant;
 use crate::cluster::io::{Input, ReplicaInput, RequestId, RequestInput};
 use crate::cluster::members::{BootstrapRequest, MemberInput};
 use crate::node::driver::lookups;
-use crate::node::driver::mailbox::{Mailbox, PendingRequest};
+use crate::node::driver::mailbox::Mailbox;
 use crate::node::driver::waiters::Waiter;
+use crate::requests::PendingRequest;
 use crate::requests::{ControlRequest, Request, WriteRequest, control, write};
 use crate::state_machine::{Command, EncodedCommand, MemberChange};
 

@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::{Either, abortable, select};
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 
 use super::{COUNTING, Counting, MS, SECOND, clients, in_zones, members, set_delay};
@@ -15,6 +15,7 @@ use crate::scenarios::Scenario;
 use crate::scenarios::dropped_calls::poll_once;
 use crate::scenarios::roles::{HOSTS, Host, builder, with_defaults};
 use quorate::internals::sample;
+use quorate::queue::Job;
 use quorate::{Result, Store};
 use quorate_sim::{Builder, Clock};
 
@@ -434,15 +435,28 @@ fn narrow_links(scenario: &Scenario) {
     }
 }
 
+const WRITERS: [Host; 2] = [Host::Follower, Host::Client];
+
+impl Host {
+    /// Returns a follower, or a client of that follower.
+    fn on_follower(self, scenario: &Scenario) -> Store {
+        match self {
+            Self::Client => scenario.client("app", &scenario.others[0]),
+            _ => self.store(scenario),
+        }
+    }
+}
+
 /// SEL-28
 #[test]
 fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
     let cases =
         [500, 1_000, 2_000].map(|deadline| [130, 1_000, 200, 70].map(|load| (deadline, load)));
-    for (deadline, load) in sample(5, cases.into_iter().flatten()) {
+    let cases = cases.into_iter().flatten().flat_map(|case| WRITERS.map(|host| (case, host)));
+    for ((deadline, load), host) in sample(7, cases) {
         let scenario = in_regions(builder(7));
+        let store = host.on_follower(&scenario);
         narrow_links(&scenario);
-        let store = scenario.store(&scenario.others[0]);
         let patient = Arc::new(Mutex::new(None));
         // The window alone can delay a write for 500 ms, and it grows until writes are too late.
         let goodput = if (deadline, load) == (500, 130) { 0.75 } else { 0.8 };
@@ -457,7 +471,7 @@ fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
             let put = store.put("k", vec![0; PUT_BYTES]);
             async move { put.await.is_ok() }
         });
-        arrivals.assert_goodput(PUT_TIME, successes, "puts");
+        arrivals.assert_goodput(PUT_TIME, successes, host);
         patient.lock().take().unwrap().unwrap();
     }
 }
@@ -465,24 +479,26 @@ fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
 /// SEL-28: The patient writes need a tenth of the capacity.
 #[test]
 fn patient_writes_get_the_capacity_that_they_need() {
-    let scenario = in_regions(builder(7));
-    narrow_links(&scenario);
-    let store = scenario.store(&scenario.others[0]);
-    let patient = Arc::new(Mutex::new(Vec::new()));
-    Arrivals::at(1_000, PUT_TIME).run(&scenario, |number| {
-        if number % 100 == 0 {
-            let put = store.put("patient", vec![0; PUT_BYTES]).timeout(SECOND * 2);
-            let patient = Arc::clone(&patient);
-            scenario.cluster.spawn(async move {
-                let result = put.await;
-                patient.lock().push(result.is_ok());
-            });
-        }
-        let put = store.put("k", vec![0; PUT_BYTES]);
-        async move { put.await.is_ok() }
-    });
-    scenario.run(SECOND * 2);
-    assert_eq!(*patient.lock(), [true; 100]);
+    for host in WRITERS {
+        let scenario = in_regions(builder(7));
+        let store = host.on_follower(&scenario);
+        narrow_links(&scenario);
+        let patient = Arc::new(Mutex::new(Vec::new()));
+        Arrivals::at(1_000, PUT_TIME).run(&scenario, |number| {
+            if number % 100 == 0 {
+                let put = store.put("patient", vec![0; PUT_BYTES]).timeout(SECOND * 2);
+                let patient = Arc::clone(&patient);
+                scenario.cluster.spawn(async move {
+                    let result = put.await;
+                    patient.lock().push(result.is_ok());
+                });
+            }
+            let put = store.put("k", vec![0; PUT_BYTES]);
+            async move { put.await.is_ok() }
+        });
+        scenario.run(SECOND * 2);
+        assert_eq!(*patient.lock(), [true; 100], "{host:?}");
+    }
 }
 
 /// Pipelines writes, and returns whether they have committed in the order of the calls.
@@ -526,7 +542,7 @@ fn one_dropped_put_keeps_the_order_of_other_writes() {
 /// SEL-28
 #[test]
 fn enqueues_keep_their_order_while_most_writes_are_dropped() {
-    for host in [Host::Follower, Host::Client] {
+    for host in WRITERS {
         let scenario = in_regions(builder(7));
         narrow_links(&scenario);
         let store = host.store(&scenario);
@@ -557,56 +573,91 @@ fn enqueues_keep_their_order_while_most_writes_are_dropped() {
     }
 }
 
-/// SEL-28: A client has at most 256 writes in flight, and each of them takes about 230 ms here.
-#[test]
-fn an_overloaded_client_serves_its_holders_and_the_callers_that_still_wait() {
-    let scenario = in_regions(builder(7));
+/// Runs a worker and a lock beside `rate` puts a second, on disks that take 100 ms for a sync.
+///
+/// Returns the puts that succeed, the jobs that are done, and the longest release of the lock.
+fn holders_beside_puts(host: Host, max_format: u8, rate: u32) -> (u32, usize, Duration) {
+    let config = move |config| with_defaults(config).max_format(max_format);
+    let scenario = in_regions(builder(7).config(config));
+    let store = host.on_follower(&scenario);
+    let queue = store.queue("q");
+    for _ in 0..JOBS {
+        scenario.wait(queue.enqueue("")).unwrap();
+    }
     for name in scenario.cluster.names() {
         scenario.cluster.with_machine(&name, |node| node.disk_delay = MS * 100).unwrap();
     }
-    let store = Host::Client.store(&scenario);
-    scenario.wait(store.queue("q").enqueue("")).unwrap();
-    let job = scenario.wait(store.queue("q").claim()).unwrap();
-    let mut holders = Some((job, scenario.wait(store.lock("l").acquire()).unwrap()));
+    let attempts = Arc::new(Mutex::new(Vec::new()));
+    let (clock, recorded) = (scenario.cluster.clock(), Arc::clone(&attempts));
+    let worker = queue.work(move |job: Job| {
+        recorded.lock().push(job.attempt());
+        clock.sleep(MS * 100).map(Result::<()>::Ok)
+    });
+    let (worker, stop) = abortable(worker.concurrency(4).into_future());
+    scenario.cluster.spawn(worker.map(drop));
 
-    let took = Arc::new(Mutex::new(None));
-    let arrivals = Arrivals { duration: SECOND * 3, ..Arrivals::at(300, MS) };
+    let mut guards =
+        Vec::from_iter(["a", "b"].map(|name| scenario.wait(store.lock(name).acquire())));
+    let releases = Arc::new(Mutex::new(Vec::new()));
+    let arrivals = Arrivals { duration: SECOND * 3, ..Arrivals::at(100, SECOND / rate) };
     let successes = arrivals.run(&scenario, |number| {
-        if let Some((job, guard)) = holders.take_if(|_| number == 6_000) {
-            let clock = scenario.cluster.clock();
-            let took = Arc::clone(&took);
+        if let Some(guard) = guards.pop_if(|_| number > 0 && number % rate as usize == 0) {
+            let (clock, releases) = (scenario.cluster.clock(), Arc::clone(&releases));
             scenario.cluster.spawn(async move {
                 let began = clock.now();
-                let (acked, released) =
-                    futures_util::future::join(job.ack(), guard.release()).await;
-                *took.lock() = Some((acked.is_ok() && released.is_ok(), clock.now() - began));
+                assert!(guard.unwrap().release().await.unwrap());
+                releases.lock().push(clock.now() - began);
             });
         }
         let put = store.put("k", "");
         async move { put.await.is_ok() }
     });
-    let took = *took.lock();
-    assert!(took.is_some_and(|(is_ok, took)| is_ok && took < MS * 500), "{took:?}, {successes:?}");
-    arrivals.assert_goodput(MS * 230 / 256, successes, "a client");
+    stop.abort();
+    let (attempts, releases) = (attempts.lock(), releases.lock());
+    assert!(attempts.iter().all(|attempt| *attempt == 1), "an ack has failed: {attempts:?}");
+    assert_eq!(releases.len(), 2);
+    (successes.under_load, attempts.len(), releases[0].max(releases[1]))
 }
 
-/// A member does not learn that the caller of a client has gone, so the client limits its writes.
+const JOBS: usize = 100;
+
+/// SEL-28: A write takes about 230 ms. In format 2, a client has at most 256 writes in flight.
 #[test]
-fn clients_with_limited_writes_serve_the_capacity() {
+fn an_overloaded_client_serves_its_holders_and_the_callers_that_still_wait() {
+    let (_, member_jobs, _) = holders_beside_puts(Host::Follower, 2, 3_000);
+    for (format, least_puts) in [(2, 256 * 3_000 / 230 * 8 / 10)] {
+        let (puts, jobs, release) = holders_beside_puts(Host::Client, format, 3_000);
+        let text = format!("format {format}: {puts} puts, {jobs} jobs, a release of {release:?}");
+        assert!(puts >= least_puts && jobs >= member_jobs / 2 && release < MS * 500, "{text}");
+    }
+}
+
+/// SEL-28: Each client has a window of its own, and six of the smallest delay a write for 400 ms.
+#[test]
+fn overloaded_clients_serve_the_capacity_together() {
     for load in sample(2, [1_000, 200, 130]) {
         let scenario = in_regions(builder(7));
         let stores = Placement::Clients.stores(&scenario);
         narrow_links(&scenario);
-        let admissions = Vec::from_iter(stores.iter().map(|_| Admission::default()));
-        let arrivals = Arrivals { duration: SECOND * 4, ..Arrivals::at(load, PUT_TIME) };
+        let arrivals = Arrivals { deadlines: [SECOND; 2], ..Arrivals::at(load, PUT_TIME) };
         let successes = arrivals.run(&scenario, |number| {
-            let permit = admissions[number % stores.len()].admit(3);
             let put = stores[number % stores.len()].put("k", vec![0; PUT_BYTES]);
-            async move {
-                let Some(_permit) = permit else { return false };
-                put.await.is_ok()
-            }
+            async move { put.await.is_ok() }
         });
         arrivals.assert_goodput(PUT_TIME, successes, "the puts of clients");
     }
+}
+
+/// SEL-42: A write crosses three links, which work in turns unless several writes are in flight.
+#[test]
+fn a_client_fills_narrow_links_with_large_values_as_a_member_does() {
+    let [member, client] = WRITERS.map(|host| {
+        let scenario = in_regions(builder(7));
+        let store = host.on_follower(&scenario);
+        narrow_links(&scenario);
+        let arrivals = Arrivals { deadlines: [SECOND; 2], ..Arrivals::at(200, PUT_TIME * 10) };
+        let put = |_| store.put("k", vec![0; PUT_BYTES * 10]).map(|result| result.is_ok());
+        arrivals.run(&scenario, put).under_load
+    });
+    assert!(member >= 70 && client >= member * 9 / 10, "{member} and {client} of 100");
 }

@@ -57,9 +57,7 @@ fn concurrent_writes_share_a_page_unless_they_wait() {
     let mut addresses = driver.batch.requests.iter().skip(1).map(payload_address);
     assert_eq!(addresses.next().unwrap().end, addresses.next().unwrap().start);
     let last = payload_address(driver.batch.requests.back().unwrap());
-    let admitted = Vec::from_iter(std::iter::from_fn(|| {
-        driver.next_request(member.now.get(), &member.mailbox)
-    }));
+    let admitted = Vec::from_iter(std::iter::from_fn(|| driver.next_request(&member.mailbox)));
     let waiting = Vec::from_iter(driver.write_queue.take_all());
     assert!(admitted.len() > 1 && waiting.len() > 1);
     assert!(waiting.iter().all(|write| payload_address(write) != last));
@@ -245,13 +243,11 @@ fn each_job_of_a_batch_counts_towards_the_share_of_its_caller() {
     });
     let driver = &mut member.driver;
     member.mailbox.take_all(&mut driver.batch);
-    let mut in_flight = Vec::from_iter(std::iter::from_fn(|| {
-        driver.next_request(member.now.get(), &member.mailbox)
-    }));
+    let mut in_flight = Vec::from_iter(std::iter::from_fn(|| driver.next_request(&member.mailbox)));
     let mut waited = Vec::new();
     while let Some(write) = in_flight.pop() {
-        driver.write_queue.on_response(&write, &Response::Done);
-        while let Some(next) = driver.next_request(member.now.get(), &member.mailbox) {
+        driver.write_queue.gate.on_response(&write, &Response::Done);
+        while let Some(next) = driver.next_request(&member.mailbox) {
             waited.push(next.share.clone().unwrap());
             in_flight.push(next);
         }

@@ -21,7 +21,8 @@ pub(super) struct CallSession {
     ttl: Duration,
     ends_on_crash: bool,
     /// The entry that was created together with the session of a loop, until the call takes it.
-    entered: Option<Entered>,
+    /// The box keeps the futures of all other calls small.
+    entered: Option<Box<Entered>>,
     /// `None` until the call has opened a session.
     hold: Option<SessionHold>,
 }
@@ -59,6 +60,7 @@ impl CallSession {
     /// Uses the session of an outer loop or call, which may have `entered` the queue already.
     pub(super) fn outer(session_ref: &SessionRef, entered: Option<Entered>) -> Self {
         let hold = Some(session_ref.into());
+        let entered = entered.map(Box::new);
         Self { kind: SessionKind::Outer, ttl: DEFAULT_TTL, ends_on_crash: false, entered, hold }
     }
 
@@ -88,7 +90,7 @@ impl CallSession {
             check_guards_allowed(store)?;
         }
         let (hold, entered) = match self.hold.take() {
-            Some(hold) => (hold, self.entered.take()),
+            Some(hold) => (hold, self.entered.take().map(|entered| *entered)),
             None => run_fenced(store, self.open_new(context, first)).await?,
         };
         Ok((self.hold.insert(hold), entered))

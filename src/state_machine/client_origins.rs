@@ -28,15 +28,21 @@ use super::command_response::{CommandResponse, Rejection};
 use super::dedup::{Execution, ResponseSlots};
 use super::restriction::ClientStamp;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::format::Format;
 use crate::base::ids::Index;
 use crate::base::members::MAX_NAME_BYTES;
 
-/// The maximum number of origins. With full windows, they take about 25 MiB.
+/// The maximum number of origins. With full windows, they take about 100 MiB.
 pub const MAX_ORIGINS: usize = 4096;
 
 /// The maximum number of sequence numbers in a client's dedup window. The window begins at the
 /// watermark: the lowest sequence number for which the client still awaits a response.
-pub const CLIENT_WINDOW: usize = 256;
+pub const MAX_CLIENT_WINDOW: usize = 1024;
+
+/// Returns the size of a client's dedup window, and so the most writes that it has in flight.
+pub fn client_window(format: Format) -> usize {
+    if format > Format::SECOND { MAX_CLIENT_WINDOW } else { 256 }
+}
 
 /// The bit that distinguishes a chosen id from the index of an entry.
 const CHOSEN_BIT: u64 = 1 << 63;
@@ -81,7 +87,7 @@ pub(super) struct ClientOrigin {
     pub(super) name: Bytes,
     /// The last entry that has opened or used the origin.
     pub(super) last_use: Index,
-    pub(super) responses: ResponseSlots<CLIENT_WINDOW>,
+    pub(super) responses: ResponseSlots<MAX_CLIENT_WINDOW>,
 }
 
 impl_encode!(struct ClientOrigin { name, last_use, responses });
@@ -159,13 +165,19 @@ impl ClientOrigins {
     }
 
     /// Decides whether to apply the write in the entry at `index`.
-    pub(super) fn admit(&mut self, stamp: &ClientStamp, index: Index) -> Execution {
+    pub(super) fn admit(&mut self, stamp: &ClientStamp, index: Index, format: Format) -> Execution {
         let found = self.by_id.get_mut(&stamp.origin);
         let Some(origin) = found.filter(|origin| origin.name == stamp.name) else {
             return Execution::Skip(CommandResponse::Rejected(Rejection::OriginUnknown));
         };
         origin.last_use = index;
-        origin.responses.admit(stamp.sequence, stamp.watermark, Rejection::ClientWindowFull)
+        let ClientStamp { sequence, watermark, .. } = *stamp;
+        origin.responses.admit(
+            sequence,
+            watermark,
+            client_window(format),
+            Rejection::ClientWindowFull,
+        )
     }
 
     /// Records the response to a write that [`admit`](Self::admit) accepted.

@@ -1,7 +1,6 @@
 //! Responses to applied commands.
 
 use super::attributes::attributes_full_error;
-use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
 use super::lease::{LeaseTerms, MAX_IMPLICIT_OWNER_BYTES, MAX_OWNER_BYTES};
 use super::members::MemberRejection;
@@ -295,7 +294,7 @@ impl From<Rejection> for Error {
             ),
             Rejection::ClientWindowFull => Self::new(
                 ErrorKind::Overloaded,
-                format!("too many writes in flight from this client (limit {CLIENT_WINDOW})"),
+                "too many writes in flight from this client for its dedup window",
             ),
         };
         if is_final { error } else { error.with_unknown_outcome() }

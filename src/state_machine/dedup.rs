@@ -270,12 +270,18 @@ impl<const MAX: usize> ResponseSlots<MAX> {
 
     /// Advances the window to `watermark`, and decides whether to apply the proposal `sequence`.
     ///
-    /// `if_full` is the rejection to return if `sequence` is beyond the end of the window.
-    pub(super) fn admit(&mut self, sequence: u64, watermark: u64, if_full: Rejection) -> Execution {
+    /// `if_full` is the rejection to return if `sequence` is beyond the first `size` slots.
+    pub(super) fn admit(
+        &mut self,
+        sequence: u64,
+        watermark: u64,
+        size: usize,
+        if_full: Rejection,
+    ) -> Execution {
         self.advance(watermark);
         match self.slot_index(sequence) {
             None => Execution::Skip(CommandResponse::Superseded),
-            Some(index) if index >= MAX => Execution::Skip(CommandResponse::Rejected(if_full)),
+            Some(index) if index >= size => Execution::Skip(CommandResponse::Rejected(if_full)),
             Some(_) => self.get(sequence).map_or(Execution::Apply, Execution::Repeat),
         }
     }
@@ -350,7 +356,8 @@ impl DedupWindow {
         if origin.boot != self.boot {
             *self = Self::new(origin);
         }
-        self.responses.admit(origin.sequence, origin.watermark, Rejection::WindowFull(origin.node))
+        let if_full = Rejection::WindowFull(origin.node);
+        self.responses.admit(origin.sequence, origin.watermark, MAX_WINDOW, if_full)
     }
 }
 

@@ -135,7 +135,7 @@ impl StateMachine {
             return Ok((None, self.execute(proposal, None, command)?));
         };
         let write = ClientWrite::new(stamp, proposal.properties.returns_data);
-        match self.state.clients.admit(stamp, proposal.entry.index) {
+        match self.state.clients.admit(stamp, proposal.entry.index, self.state.format) {
             Execution::Apply => {
                 let response = self.execute(proposal, Some(write), command)?;
                 self.state.clients.record(&write, &response);

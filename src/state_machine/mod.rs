@@ -108,7 +108,9 @@ pub use attributes::{
     AttributeChanges, AttributeTable, AttributesVersion, check_attribute_changes,
 };
 pub use backup::{BackupHead, BackupLease, BackupVersion};
-pub use client_origins::{CLIENT_WINDOW, ChosenOrigin, ClientWrite, MAX_ORIGINS};
+pub use client_origins::{
+    ChosenOrigin, ClientWrite, MAX_CLIENT_WINDOW, MAX_ORIGINS, client_window,
+};
 pub use client_sessions::{ClientIdentity, GrantingClient, join_address};
 #[cfg(test)]
 pub use clock::LeaseClock;

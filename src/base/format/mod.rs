@@ -58,7 +58,7 @@ impl Format {
     /// Format 2, in which a job keeps its start time, and workers offer their slots.
     pub(crate) const SECOND: Self = Self(2);
 
-    /// The format of this release. Format 3 only changes the choice of a job's worker.
+    /// The format of this release. Format 3 changes limits of workers and clients.
     const NEWEST: Self = Self(3);
 
     /// Returns the format with this number, or `None` for 0.

@@ -2,7 +2,7 @@
 //! them.
 //!
 //! Each write names the client's origin (`origin.rs`), under which every member records the
-//! responses to the client's last [`CLIENT_WINDOW`] writes. So a write is applied only once,
+//! responses to the client's last writes ([`client_window`]). So a write is applied only once,
 //! even if the client sends it through several members. Lease renewals are harmless to repeat,
 //! so they need no origin and overtake all other writes.
 //!
@@ -31,7 +31,7 @@ use crate::requests::{
     WriteOwner, WriteRequest, must_repeat_cleanup, write,
 };
 use crate::state_machine::{
-    CLIENT_WINDOW, CommandResponse, QueueBusy, Rejection, Turn, header_origin, without_header,
+    CommandResponse, QueueBusy, Rejection, Turn, client_window, header_origin, without_header,
 };
 use crate::transport::Lane;
 
@@ -84,7 +84,7 @@ impl ClientWrites {
         write.ticket.cost = write.bytes.min(MAX_WRITE_COST);
         self.gate.advance(cx.now, cx.limits.election_timeout);
         let class = write.ticket.class;
-        if self.gate.is_free_for(class) && self.open_classes()(class) {
+        if self.gate.is_free_for(class) && self.open_classes(cx.info.format)(class) {
             self.start(cx, write);
         } else {
             cx.add_deadline(write.deadline());
@@ -93,8 +93,8 @@ impl ClientWrites {
     }
 
     /// Returns a function that tells whether the limits of the member leave room for a class.
-    fn open_classes(&self) -> impl Fn(WriteClass) -> bool + use<> {
-        let has_slot = self.pending.len() < CLIENT_WINDOW;
+    fn open_classes(&self, format: Format) -> impl Fn(WriteClass) -> bool + use<> {
+        let has_slot = self.pending.len() < client_window(format);
         let has_bytes = self.bytes < MAX_FLIGHT_BYTES;
         move |class| has_slot && (has_bytes || class <= WriteClass::Small)
     }
@@ -131,7 +131,7 @@ impl ClientWrites {
     pub(super) fn maintain(&mut self, cx: &mut ClientContext) {
         self.gate.advance(cx.now, cx.limits.election_timeout);
         self.take_responses(cx);
-        while let Some(write) = self.gate.pop(self.open_classes()) {
+        while let Some(write) = self.gate.pop(self.open_classes(cx.info.format)) {
             self.start(cx, write);
         }
         for (write, error) in self.gate.failed.drain(..) {
@@ -156,12 +156,12 @@ impl ClientWrites {
         // Hold writes back while the link's output buffer is full. If a write then times out
         // without having been sent, its caller can be told for certain that it was not applied.
         let mut unsent = out.unsent_bytes();
+        let window = client_window(cx.info.format);
         let batch = self.pending.next_batch(cx, usize::MAX, |position, write| {
             if write.is_renewal() {
                 return true;
             }
-            let may_send =
-                origin.is_some() && position < CLIENT_WINDOW && unsent < MAX_UNSENT_BYTES;
+            let may_send = origin.is_some() && position < window && unsent < MAX_UNSENT_BYTES;
             unsent += write.payload.len();
             self.has_skipped |= !may_send;
             may_send

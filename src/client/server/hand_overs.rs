@@ -23,9 +23,9 @@ use crate::state_machine::{Command, EncodedCommand};
 /// that does not read. Further workers fetch their jobs with a claim.
 const MAX_HAND_OVERS: usize = 128;
 
-/// The maximum number of workers that one link withdraws. It is the number of requests that a link
-/// may have pending, so the withdrawals cost no more than the client's own writes.
-const MAX_WORKERS: usize = super::link::MAX_REQUESTS;
+/// The maximum number of workers that one link withdraws. It is the number of writes that a client
+/// may have in flight, so the withdrawals cost no more than the client's own writes.
+const MAX_WORKERS: usize = crate::state_machine::MAX_CLIENT_WINDOW;
 
 /// Workers, by the directory of the queue and the lease.
 pub(super) type WorkerSet = BTreeSet<(Bytes, LeaseId)>;

@@ -17,7 +17,7 @@ use crate::cluster::consensus::LogInspection;
 use crate::requests::MAX_PENDING_DELETIONS;
 use crate::requests::leases::pending_deletions::MAX_PROPOSED;
 use crate::requests::leases::renewals::MAX_MANAGED_LEASES;
-use crate::state_machine::{CLIENT_WINDOW, MAX_ORIGINS, MAX_WINDOW};
+use crate::state_machine::{MAX_CLIENT_WINDOW, MAX_ORIGINS, MAX_WINDOW};
 
 /// A view of a member's internal state at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -216,7 +216,7 @@ impl<'a> CoreInspector<'a> {
             ("stored responses of one member", max_responses, MAX_WINDOW),
             ("known nodes", cx.peers.by_id.len(), MAX_STRANGERS + members),
             ("client origins", origins, MAX_ORIGINS),
-            ("stored responses of one client", max_client_responses, CLIENT_WINDOW),
+            ("stored responses of one client", max_client_responses, MAX_CLIENT_WINDOW),
         ];
         out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));
         for peer in cx.peers.by_id.values() {

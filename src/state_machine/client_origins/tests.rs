@@ -40,14 +40,22 @@ fn missing(origins: &ClientOrigins) -> Vec<usize> {
 #[test]
 fn a_new_origin_evicts_the_least_recently_used_one() {
     let mut origins = full_table(MAX_ORIGINS / 2 + 1);
-    assert!(matches!(origins.admit(&stamp("a", 1, 1), Index::new(5000)), Execution::Apply));
+    assert!(matches!(
+        origins.admit(&stamp("a", 1, 1), Index::new(5000), newest()),
+        Execution::Apply
+    ));
     // A stamp with another name is not a use.
-    assert!(matches!(origins.admit(&stamp("b", 2, 1), Index::new(5001)), Execution::Skip(_)));
+    assert!(matches!(
+        origins.admit(&stamp("b", 2, 1), Index::new(5001), newest()),
+        Execution::Skip(_)
+    ));
     open(&mut origins, "b", 5002);
     assert_eq!(missing(&origins), [2]);
     let evicted = stamp("a", 2, 1);
     let before = origins.clone();
-    let Execution::Skip(response) = origins.admit(&evicted, Index::new(5003)) else { panic!() };
+    let Execution::Skip(response) = origins.admit(&evicted, Index::new(5003), newest()) else {
+        panic!()
+    };
     assert_eq!(response, CommandResponse::Rejected(Rejection::OriginUnknown));
     origins.record(&ClientWrite::new(&evicted, false), &CommandResponse::Announced);
     assert_eq!(origins, before, "an evicted origin never returns");
@@ -65,8 +73,8 @@ fn a_name_with_half_of_all_origins_evicts_its_own() {
 fn a_snapshot_must_respect_the_limits() {
     let mut origins = full_table(1);
     let applied = Index::new(5000);
-    let last = stamp("a", 1, CLIENT_WINDOW as u64);
-    assert!(matches!(origins.admit(&last, applied), Execution::Apply));
+    let last = stamp("a", 1, MAX_CLIENT_WINDOW as u64);
+    assert!(matches!(origins.admit(&last, applied, newest()), Execution::Apply));
     let response = CommandResponse::Put { revision: Revision::new(2), prev: None };
     origins.record(&ClientWrite::new(&last, false), &response);
     assert!(origins.is_valid(applied) && !origins.is_valid(Index::new(4999)));
@@ -107,7 +115,7 @@ fn a_chosen_origin_is_never_opened_after_its_eviction_or_its_refusal() {
         let id = chosen.id(name.as_bytes());
         let exists = origins.by_id.contains_key(&id);
         if exists && rng.bool() {
-            origins.admit(&ClientStamp { origin: id, ..stamp(name, 0, 1) }, index);
+            origins.admit(&ClientStamp { origin: id, ..stamp(name, 0, 1) }, index, newest());
         } else if origins.open(name.as_bytes(), Some(chosen), index, 8, &mut 0)
             == CommandResponse::OriginOpened(id)
         {
@@ -129,4 +137,21 @@ fn a_client_cannot_choose_the_id_of_another_name() {
     };
     assert_eq!(open(b"a"), CommandResponse::OriginOpened(chosen.id(b"a")));
     assert_ne!(open(b"b"), open(b"a"));
+}
+
+fn newest() -> Format {
+    crate::FormatRange::SUPPORTED.newest()
+}
+
+/// SEL-42: Logs of the earlier formats replay, so their window never changes.
+#[test]
+fn the_window_has_256_slots_before_format_3() {
+    for (format, size) in [(Format::FIRST, 256), (Format::SECOND, 256), (newest(), 1_024)] {
+        let mut origins = full_table(1);
+        let is_applied = [size, size + 1].map(|sequence| {
+            let execution = origins.admit(&stamp("a", 1, sequence), Index::new(5000), format);
+            matches!(execution, Execution::Apply)
+        });
+        assert_eq!(is_applied, [true, false], "format {format}");
+    }
 }

@@ -4,11 +4,12 @@ use super::{LinkStage, MemberLink};
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::client::frame::{MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES, WAIT_OVERHEAD_BYTES};
 use crate::error::{Error, ErrorKind, Result};
+use crate::state_machine::MAX_CLIENT_WINDOW;
 use crate::transport::Lane;
 
 /// The link stops processing frames while it has this many pending requests. A client that obeys
 /// its own limits reaches this number only if requests that it has abandoned are still running.
-pub(in crate::client::server) const MAX_REQUESTS: usize = 4 * MAX_READS;
+const MAX_REQUESTS: usize = 2 * (MAX_READS + MAX_CLIENT_WINDOW);
 
 /// A link may always have this many pending requests, even if other links keep the node busy.
 const ASSURED_REQUESTS: usize = 2;

@@ -15,7 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-pub(super) use self::limits::MAX_REQUESTS;
 use self::limits::PendingLoad;
 use super::ServedClient;
 use super::connected::ClientRegistration;

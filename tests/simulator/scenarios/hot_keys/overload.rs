@@ -624,10 +624,11 @@ const JOBS: usize = 100;
 /// SEL-28: A write takes about 230 ms. In format 2, a client has at most 256 writes in flight.
 #[test]
 fn an_overloaded_client_serves_its_holders_and_the_callers_that_still_wait() {
-    let (_, member_jobs, _) = holders_beside_puts(Host::Follower, 2, 3_000);
-    for (format, least_puts) in [(2, 256 * 3_000 / 230 * 8 / 10)] {
+    let (member_puts, member_jobs, _) = holders_beside_puts(Host::Follower, 3, 3_000);
+    for (format, least_puts) in [(3, member_puts * 9 / 10), (2, 256 * 3_000 / 230 * 8 / 10)] {
         let (puts, jobs, release) = holders_beside_puts(Host::Client, format, 3_000);
         let text = format!("format {format}: {puts} puts, {jobs} jobs, a release of {release:?}");
+        println!("{text} {member_puts} {member_jobs}");
         assert!(puts >= least_puts && jobs >= member_jobs / 2 && release < MS * 500, "{text}");
     }
 }

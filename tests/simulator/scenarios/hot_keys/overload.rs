@@ -628,7 +628,6 @@ fn an_overloaded_client_serves_its_holders_and_the_callers_that_still_wait() {
     for (format, least_puts) in [(3, member_puts * 9 / 10), (2, 256 * 3_000 / 230 * 8 / 10)] {
         let (puts, jobs, release) = holders_beside_puts(Host::Client, format, 3_000);
         let text = format!("format {format}: {puts} puts, {jobs} jobs, a release of {release:?}");
-        println!("{text} {member_puts} {member_jobs}");
         assert!(puts >= least_puts && jobs >= member_jobs / 2 && release < MS * 500, "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Creates an entry in a wait queue, and asks the member for its turn (`requests/turns.rs`).
+//! Creates an entry in a wait queue, and asks the member for its turn (`requests/waits.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;

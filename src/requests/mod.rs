@@ -24,7 +24,7 @@
 //! | `timers.rs` | the timers of callers, and the deadlines of requests |
 //! | `lag.rs` | how late the responses arrive, which limits the entries into wait queues |
 //! | `key_queues.rs` | the calls of `transact` that wait for their turn at a key |
-//! | `turns.rs` | the callers that wait for their turn in a wait queue |
+//! | `waits.rs` | the callers that wait for a change of the state, such as their turn at a lock |
 //! | `leases/mod.rs` | the writes that the agent makes for leases |
 //! | `leases/holders.rs` | what the holders of all leases report to the agent |
 //! | `leases/managed.rs` | what the holder of a lease shares with the agent that renews it |
@@ -50,7 +50,7 @@ mod slow_calls;
 #[cfg(test)]
 mod tests;
 mod timers;
-mod turns;
+mod waits;
 mod writes;
 
 use std::sync::Arc;
@@ -93,8 +93,8 @@ pub use self::request::{
     Request, Response, ResponseValue, TypedRequest, command, control, read, wait, write,
 };
 pub use self::slow_calls::{SlowCallLog, StageClock, StageMark, StageTimes, WaitStage};
-pub use self::timers::{Deadlines, Timers};
-pub use self::turns::TurnWaiters;
+pub use self::timers::{Deadlines, Timers, too_many_timers};
+pub use self::waits::{Condition, Topic, Waits};
 pub use self::writes::{MAX_RESEND_INTERVALS, PendingWrite, PendingWrites, WriteOwner};
 use crate::base::format::Format;
 use crate::base::time::Instant;

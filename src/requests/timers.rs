@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::base::sweep::SweepThreshold;
 use crate::base::time::Instant;
-use crate::requests::ResponseSender;
+use crate::error::{Error, ErrorKind};
+use crate::requests::{Response, ResponseSender};
 
 /// The deadline if nothing is pending.
 const NO_DEADLINE: Instant = Instant::from_nanos(u64::MAX);
@@ -14,71 +15,108 @@ const NO_DEADLINE: Instant = Instant::from_nanos(u64::MAX);
 /// Because of these timers, calls do not need the timers of an async runtime. Most callers drop
 /// their timer long before it expires, because the event that they wait for has happened. Dropped
 /// timers are removed when there are many timers, and always before a new timer is rejected.
-///
-/// `Due` is usually a time. A node also uses a version number as `Due`, for callers that wait until
-/// the members or the attributes change.
 #[derive(Debug, Default)]
-pub struct Timers<Due> {
-    /// The senders by deadline. Timers with equal deadlines are in the order of creation.
-    pending: BTreeMap<(Due, u64), ResponseSender>,
+pub struct Timers {
+    /// The senders, and whether each counts toward the limit. Timers that are due together are in
+    /// the order of creation.
+    pending: BTreeMap<(Due, u64), (ResponseSender, bool)>,
+    /// The number of pending timers that count toward the limit.
+    limited: usize,
     last_id: u64,
     sweep_threshold: SweepThreshold,
 }
 
-impl<Due: Copy + Ord> Timers<Due> {
-    /// Adds a timer that expires at `due`.
-    ///
-    /// Fails and gives `response` back if there are already `limit` timers whose callers still
-    /// wait.
+/// When a timer expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Due {
+    At(Instant),
+    ContactLoss,
+}
+
+impl Timers {
+    /// Adds the timer of a call. It fails in `ended` if the callers of `limit` others still wait.
     pub fn add(
         &mut self,
-        due: Due,
+        at: Instant,
         response: ResponseSender,
         limit: usize,
-    ) -> Result<(), ResponseSender> {
-        if self.pending.len() >= limit {
+        ended: &mut Vec<(ResponseSender, Response)>,
+    ) {
+        if self.limited >= limit {
             self.sweep();
         }
-        if self.pending.len() >= limit {
-            return Err(response);
+        if self.limited >= limit {
+            return ended.push((response, too_many_timers(limit)));
         }
-        self.add_unlimited(due, response);
-        Ok(())
+        self.insert(Due::At(at), response, true);
     }
 
-    /// Adds a timer that expires at `due`, however many timers are pending.
-    pub fn add_unlimited(&mut self, due: Due, response: ResponseSender) {
+    /// Adds the timer of a loop, however many timers are pending.
+    pub fn add_pause(&mut self, at: Instant, response: ResponseSender) {
+        self.insert(Due::At(at), response, false);
+    }
+
+    /// Adds a loop that waits for a loss of contact, however many timers are pending.
+    pub fn add_contact_watcher(&mut self, response: ResponseSender) {
+        self.insert(Due::ContactLoss, response, false);
+    }
+
+    fn insert(&mut self, due: Due, response: ResponseSender, is_limited: bool) {
         if self.sweep_threshold.is_reached(self.pending.len()) {
             self.sweep();
         }
         self.last_id += 1;
-        self.pending.insert((due, self.last_id), response);
+        self.limited += usize::from(is_limited);
+        self.pending.insert((due, self.last_id), (response, is_limited));
     }
 
     /// Removes the timers that their callers have dropped.
     fn sweep(&mut self) {
-        self.pending.retain(|_, response| !response.is_closed());
+        self.pending.retain(|_, (response, _)| !response.is_closed());
+        self.limited = self.pending.values().filter(|(_, is_limited)| *is_limited).count();
         self.sweep_threshold.reset(self.pending.len());
     }
 
-    /// Removes and returns the first timer if it has expired.
-    pub fn take_expired(&mut self, now: Due) -> Option<ResponseSender> {
-        let first = self.pending.first_entry().filter(|timer| timer.key().0 <= now)?;
-        Some(first.remove())
+    /// Moves the timers that have expired to `ended`.
+    pub fn expire(
+        &mut self,
+        now: Instant,
+        has_lost_contact: bool,
+        ended: &mut Vec<(ResponseSender, Response)>,
+    ) {
+        while let Some(timer) = self.pending.first_entry().filter(|at| at.key().0 <= Due::At(now)) {
+            let (response, is_limited) = timer.remove();
+            self.limited -= usize::from(is_limited);
+            ended.push((response, Response::Done));
+        }
+        if has_lost_contact {
+            let watchers = self.pending.extract_if((Due::ContactLoss, 0).., |_, _| true);
+            ended.extend(watchers.map(|(_, (response, _))| (response, Response::Done)));
+        }
     }
 
-    pub fn next_due(&self) -> Option<Due> {
-        self.pending.first_key_value().map(|((due, _), _)| *due)
+    pub fn next_due(&self) -> Option<Instant> {
+        if let ((Due::At(at), _), _) = self.pending.first_key_value()? { Some(*at) } else { None }
     }
 
-    pub fn take_all(&mut self) -> impl Iterator<Item = ResponseSender> + use<Due> {
-        std::mem::take(&mut self.pending).into_values()
+    pub fn has_contact_watchers(&self) -> bool {
+        self.pending.last_key_value().is_some_and(|((due, _), _)| *due == Due::ContactLoss)
     }
 
+    pub fn take_all(&mut self) -> impl Iterator<Item = ResponseSender> + use<> {
+        std::mem::take(self).pending.into_values().map(|(response, _)| response)
+    }
+
+    /// Returns the number of timers that count toward the limit.
     #[cfg(any(test, feature = "internals"))]
     pub fn len(&self) -> usize {
-        self.pending.len()
+        self.limited
     }
+}
+
+pub fn too_many_timers(limit: usize) -> Response {
+    let text = format!("too many pending timers (limit {limit})");
+    Response::Failed(Error::new(ErrorKind::Overloaded, text))
 }
 
 /// A lower bound of the deadlines of all pending requests and writes.

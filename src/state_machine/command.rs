@@ -18,9 +18,9 @@ use bytes::Bytes;
 #[cfg(any(test, feature = "internals"))]
 pub use self::codec::{COMMAND_HEADER_BYTES, set_origin};
 pub use self::codec::{
-    DecodedCommand, decode_command, decode_entry, decode_proposal, decode_request,
-    decode_standing_claim, downgrade, header_format, header_origin, is_put_with_value,
-    put_key_hint, raised_format, set_header, without_header,
+    DecodedCommand, decode_command, decode_entry, decode_proposal, decode_request, downgrade,
+    header_format, header_origin, is_put_with_value, put_key_hint, raised_format, set_header,
+    without_header,
 };
 pub use self::encoded::EncodedCommand;
 pub(super) use self::properties::ClockUse;

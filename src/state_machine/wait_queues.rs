@@ -1,7 +1,7 @@
 //! An index of all wait queues: which entries are holders, and since when.
 //!
 //! The index is derived from the leased keys, and a change costs logarithmic time. It affects no
-//! command. A member uses it to tell each caller when its turn has come (`requests/turns.rs`), so
+//! command. A member uses it to tell each caller when its turn has come (`requests/waits.rs`), so
 //! no caller reads its queue.
 //!
 //! A waiter becomes a holder without a write, and a compaction removes the deletion that has let it

@@ -193,16 +193,14 @@ fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
     assert_eq!(value(&cluster.store_at(0), "own/k"), None);
 }
 
-fn standing_claim(scope: &str, lease: LeaseId, tag: u64) -> ClaimCommand {
-    let queue = queue_directory(scope);
-    ClaimCommand { queue, lease, tag, max_jobs: 1, is_standing: true, ..ClaimCommand::default() }
-}
-
-fn leave(claim: ClaimCommand, trailer: &Restriction) -> ClientFrame {
-    let id = claim.tag;
-    let mut payload = Command::Claim(claim).encode();
-    trailer.append_to(&mut payload);
-    lookup(id, wait::StandingClaim { claim: payload.freeze().slice(COMMAND_HEADER_BYTES..) })
+fn claim_of(scope: &str, lease: LeaseId, tag: u64) -> ClaimCommand {
+    ClaimCommand {
+        queue: queue_directory(scope),
+        lease,
+        tag,
+        max_jobs: 1,
+        ..ClaimCommand::default()
+    }
 }
 
 /// JOB-25, JOB-33
@@ -217,15 +215,14 @@ fn a_worker_has_only_the_rights_of_its_client() {
     let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
     let plain = Restriction::default();
 
-    let elsewhere = forger.request(&leave(standing_claim("other/", own, 1), &plain));
+    let wait = wait::Job { queue: queue_directory("other/"), lease: own };
+    let elsewhere = forger.request(&lookup(1, wait));
     assert_eq!(response(elsewhere).unwrap_err().kind(), ErrorKind::PermissionDenied);
-    let repeatable = ClaimCommand { is_standing: false, ..standing_claim("own/", own, 2) };
-    assert!(response(forger.request(&leave(repeatable, &plain))).unwrap_err().is_invalid());
     let origin = forger.open_origin();
     let offer = SlotOffer { slots: 1, capacity: 1, accepts_hand_over: true, returns_after: None };
     let offer = |lease| {
-        let claim = standing_claim("own/", lease, 3);
-        Command::Claim(ClaimCommand { is_standing: false, offer: Some(offer.clone()), ..claim })
+        let claim = claim_of("own/", lease, 3);
+        Command::Claim(ClaimCommand { offer: Some(offer.clone()), ..claim })
     };
     let stolen = forger.write(origin, &offer(foreign), &plain);
     assert_eq!(rejection(stolen), Rejection::LeaseNotFound(foreign));
@@ -234,7 +231,7 @@ fn a_worker_has_only_the_rights_of_its_client() {
     let elsewhere = forger.request(&lookup(3, wait));
     assert_eq!(response(elsewhere).unwrap_err().kind(), ErrorKind::PermissionDenied);
     // This would spend all tags of the other worker.
-    let unclaim = Command::Job(standing_claim("own/", foreign, u64::MAX).unclaim());
+    let unclaim = Command::Job(claim_of("own/", foreign, u64::MAX).unclaim());
     let origin = forger.open_origin();
     assert_eq!(
         rejection(forger.write(origin, &unclaim, &plain)),
@@ -277,20 +274,6 @@ fn abandoned_waits_cause_one_withdrawal_of_open_slots() {
     // The lease clock ticks too.
     let entries = cluster.at(0).status().raft.last_index.get() - before.1.get();
     assert!(entries < 15, "{entries}");
-}
-
-/// JOB-33: This is how the worker of a client of the first release waits.
-#[test]
-fn a_standing_claim_wakes_its_worker_and_claims_nothing() {
-    let cluster = open(1);
-    let store = cluster.connect(&[0], "worker", Access::all());
-    let lease = store.grant(TIMEOUT * 9).wait().unwrap().id;
-    let queue = store.scoped("own/").queue("q");
-    queue.enqueue("").wait().unwrap();
-    let frame = leave(standing_claim("own/", lease, 1), &Restriction::default());
-    let woken = Forger::connect(&cluster.at(0).client_server(), "worker").request(&frame);
-    assert!(matches!(response(woken), Ok(Response::Done)));
-    assert_eq!(queue.counts().wait().unwrap().ready, 1);
 }
 
 /// REC-50

@@ -20,15 +20,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::requests::{
-    Backend, BackendInfo, CallerState, ChangeWait, ControlRequest, HashResult, LeaseInfo,
-    LeaseOpening, LeaseState, Limits, LocalData, Lookup, ManagedLease, ManagedLeaseId,
+    Backend, BackendInfo, CallerState, ChangeWait, Condition, ControlRequest, HashResult,
+    LeaseInfo, LeaseOpening, LeaseState, Limits, LocalData, Lookup, ManagedLease, ManagedLeaseId,
     PendingDeletion, ReadRequest, Request, Response, ResponseSender, Scheduler, Submission,
-    SubmitMode, TurnWaiters, TypedRequest, UnclaimedLease, WaitRequest, WriteRequest, deadline,
-    read, wait, write,
+    SubmitMode, TypedRequest, UnclaimedLease, WaitRequest, Waits, WriteRequest, deadline, read,
+    wait, write,
 };
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
-    Command, CommandResponse, Effect, Genesis, LeaseKeys, Member, Origin, QueueSummary, Rejection,
+    Command, CommandResponse, Genesis, LeaseKeys, Member, Origin, QueueSummary, Rejection,
     StateMachine, Turn, set_origin,
 };
 
@@ -100,7 +100,7 @@ struct FakeNodeState {
     contact_watchers: Vec<ResponseSender>,
     /// The consumers that wait for a job. They are woken in turn, for as long as a job is ready.
     job_waiters: Vec<FakeWaiter>,
-    turn_waiters: TurnWaiters,
+    waits: Waits,
     /// Responses to send after the lock is released, because receivers may submit new requests.
     responses: Vec<(ResponseSender, Result<Response>)>,
     /// The sequence number of the last write, which is its log index minus 1.
@@ -109,7 +109,7 @@ struct FakeNodeState {
 }
 
 struct FakeWaiter {
-    wait: ChangeWait,
+    wait: wait::Job,
     response: ResponseSender,
 }
 
@@ -148,7 +148,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         timers: Vec::new(),
         contact_watchers: Vec::new(),
         job_waiters: Vec::new(),
-        turn_waiters: TurnWaiters::default(),
+        waits: Waits::default(),
         responses: Vec::new(),
         last_sequence: 0,
         log: Vec::new(),
@@ -374,13 +374,17 @@ impl FakeNodeState {
     }
 
     fn add_waiter(&mut self, wait: ChangeWait, response: ResponseSender) {
-        if let ChangeWait::NextTurn(wait::NextTurn { query }) = wait {
-            self.turn_waiters.add(query, response);
-            self.resolve_turns();
-        } else {
-            self.job_waiters.push(FakeWaiter { wait, response });
-            self.wake_job_waiters();
+        match wait {
+            ChangeWait::NextTurn(wait) => {
+                self.waits.add(Condition::NextTurn(wait.query), response, &self.machine);
+            }
+            ChangeWait::HandOver(wait) => {
+                self.waits.add(Condition::HandOver(wait), response, &self.machine);
+            }
+            ChangeWait::Job(wait) => self.job_waiters.push(FakeWaiter { wait, response }),
+            other => panic!("`submit` does not accept {other:?}"),
         }
+        self.resolve_waits();
     }
 
     fn execute(&mut self, request: Request) -> Response {
@@ -495,10 +499,8 @@ impl FakeNodeState {
 
         let applied = self.machine.apply(&entry).unwrap();
         self.machine.publish();
-        for effect in applied.effects {
-            if let Effect::WaitQueue(change) = effect {
-                self.turn_waiters.on_change(change);
-            }
+        for effect in &applied.effects {
+            self.waits.on_effect(effect);
         }
         if applied.response == CommandResponse::Postponed {
             // A command for a job needs a current lease clock. Like a leader, apply a tick first,
@@ -506,39 +508,24 @@ impl FakeNodeState {
             self.apply(Command::Tick { advance: 0 }.encode());
             return self.apply(entry.data.into());
         }
-        self.wake_job_waiters();
-        self.resolve_turns();
+        self.resolve_waits();
         applied.response
     }
 
-    fn resolve_turns(&mut self) {
-        let respond = |sender, response| self.responses.push(to_result((sender, response)));
-        self.turn_waiters.resolve(&self.machine, respond);
-    }
-
-    fn wake_job_waiters(&mut self) {
+    fn resolve_waits(&mut self) {
         let jobs = self.machine.jobs();
         let now = self.machine.leases().clock().now;
-        for FakeWaiter { wait, response } in std::mem::take(&mut self.job_waiters) {
-            let result = match &wait {
-                _ if response.is_closed() => continue,
-                ChangeWait::Job(wait::Job { queue, lease }) if jobs.has_slots(queue, *lease) => {
-                    self.machine.has_job_for(now, queue, *lease).then_some(Response::Done)
-                }
-                ChangeWait::Job(wait::Job { queue, .. }) => {
-                    (jobs.claimable_count(queue) > 0).then_some(Response::Done)
-                }
-                ChangeWait::HandOver(wait::HandOver { queue, lease, after }) => {
-                    let handed = self.machine.handed_jobs(queue, *lease, *after);
-                    handed.map(|handed| Response::Handed(Box::new(handed)))
-                }
-                other => panic!("`submit` does not accept {other:?}"),
-            };
-            match result {
-                Some(result) => self.responses.push((response, Ok(result))),
-                None => self.job_waiters.push(FakeWaiter { wait, response }),
+        let has_job = |FakeWaiter { wait: wait::Job { queue, lease }, .. }: &mut FakeWaiter| {
+            if jobs.has_slots(queue, *lease) {
+                self.machine.has_job_for(now, queue, *lease)
+            } else {
+                jobs.claimable_count(queue) > 0
             }
-        }
+        };
+        let woken = self.job_waiters.extract_if(.., has_job);
+        self.responses.extend(woken.map(|waiter| (waiter.response, Ok(Response::Done))));
+        self.waits.resolve(&self.machine, false);
+        self.responses.extend(self.waits.ended.drain(..).map(to_result));
     }
 }
 

@@ -57,11 +57,7 @@ pub(super) struct ClientState {
     pub(super) writes: ClientWrites,
     pub(super) lookups: ClientLookups,
     pub(super) watchers: ClientWatchers,
-    timers: Timers<Instant>,
-    /// The timers of loops, which do not count toward the limit of `timers`.
-    pauses: Timers<Instant>,
-    /// The loops that wait for a loss of contact.
-    contact_watchers: Timers<()>,
+    timers: Timers,
     holder_reserve: Arc<HolderReserve>,
     slow_calls: SlowCallLog,
     closing: Option<ClientClosing>,
@@ -151,8 +147,6 @@ impl ClientState {
             lookups: ClientLookups::default(),
             watchers: ClientWatchers::default(),
             timers: Timers::default(),
-            pauses: Timers::default(),
-            contact_watchers: Timers::default(),
             holder_reserve: HolderReserve::new(RequestLoad {
                 count: MAX_PENDING_REQUESTS,
                 bytes: MAX_PENDING_BYTES,
@@ -193,15 +187,11 @@ impl ClientState {
                 self.lookups.add(cx, encoded_lookup, kind, response);
             }
             Request::Wait(WaitRequest::Timer(_)) => {
-                if let Err(response) = self.timers.add(deadline, response, MAX_PENDING_REQUESTS) {
-                    let text = format!("too many pending timers (limit {MAX_PENDING_REQUESTS})");
-                    cx.fail(response, Error::new(ErrorKind::Overloaded, text));
-                }
+                let ended = &mut cx.wakeups.responses;
+                self.timers.add(deadline, response, MAX_PENDING_REQUESTS, ended);
             }
-            Request::Wait(WaitRequest::Pause(_)) => self.pauses.add_unlimited(deadline, response),
-            Request::Wait(WaitRequest::ContactLoss(_)) => {
-                self.contact_watchers.add_unlimited((), response);
-            }
+            Request::Wait(WaitRequest::Pause(_)) => self.timers.add_pause(deadline, response),
+            Request::Wait(WaitRequest::ContactLoss(_)) => self.timers.add_contact_watcher(response),
             Request::Wait(WaitRequest::ContactCheck(_)) => {
                 let has_lost_contact = self.connection.contact_ends_at(cx) <= cx.now;
                 cx.wakeups.responses.push((response, Response::of_contact_check(has_lost_contact)));
@@ -299,15 +289,8 @@ impl ClientState {
 
         let cx = &mut self.cx;
 
-        while let Some(timer) =
-            self.timers.take_expired(cx.now).or_else(|| self.pauses.take_expired(cx.now))
-        {
-            cx.wakeups.responses.push((timer, Response::Done));
-        }
-        if self.connection.contact_ends_at(cx) <= cx.now {
-            let watchers = self.contact_watchers.take_all();
-            cx.wakeups.responses.extend(watchers.map(|watcher| (watcher, Response::Done)));
-        }
+        let has_lost_contact = self.connection.contact_ends_at(cx) <= cx.now;
+        self.timers.expire(cx.now, has_lost_contact, &mut cx.wakeups.responses);
         if cx.deadlines.start_expiry(cx.now) {
             self.writes.expire(cx);
             self.lookups.expire(cx);
@@ -366,10 +349,9 @@ impl ClientState {
         let cx = &self.cx;
         let optional = [
             self.timers.next_due(),
-            self.pauses.next_due(),
             self.lookups.next_monitor_at(),
             self.balancer.wake_at(cx.now),
-            self.contact_watchers.next_due().map(|()| self.connection.contact_ends_at(cx)),
+            self.timers.has_contact_watchers().then(|| self.connection.contact_ends_at(cx)),
             self.writes.leases.managed.next_due(),
             self.closing.as_ref().map(|closing| closing.deadline),
             // A ping that is already due needs no tick: the next `poll_output` sends it.
@@ -581,8 +563,7 @@ impl ClientState {
         self.lookups.fail_all(cx, end);
         self.watchers.shut_down(cx);
         let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
-        let timers = self.timers.take_all().chain(self.pauses.take_all());
-        for response in timers.chain(self.contact_watchers.take_all()).chain(closers) {
+        for response in self.timers.take_all().chain(closers) {
             cx.fail(response, end.clone());
         }
         cx.wakeups.wakers.extend(self.connection.close());

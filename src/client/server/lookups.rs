@@ -13,7 +13,7 @@ use crate::requests::{
 use crate::requests::{LeaseInfo, LeaseState};
 use crate::state_machine::queue::check_directory;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
-use crate::state_machine::{Command, LeaseKeys, TurnQuery, decode_standing_claim, queue_directory};
+use crate::state_machine::{LeaseKeys, TurnQuery, queue_directory};
 
 /// The maximum size of the keys and values in a chunk, and also of their metadata.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
@@ -100,11 +100,6 @@ impl ServedClient {
             ChangeWait::ClaimEnd(request) => {
                 let filter = scope.lease_filter();
                 self.forward(wait::ClaimEnd { filter, ..request }, Duration::MAX).await
-            }
-            ChangeWait::StandingClaim(request) => {
-                let (claim, _) = decode_standing_claim(request.claim.clone())?;
-                scope.check_command(&Command::Claim(claim))?;
-                self.forward(request, Duration::MAX).await
             }
             ChangeWait::HandOver(request) => Box::pin(self.await_hand_over(request)).await,
         }

@@ -2,7 +2,7 @@
 //!
 //! A client cannot read its member's state, and a pending request for each running job would soon
 //! reach the limit of its waits. So the worker watches its claims together. One request waits until
-//! any claim of its lease ends (`node/driver/claim_waiters.rs`), and the worker then reads the keys
+//! any claim of its lease ends (`requests/waits.rs`), and the worker then reads the keys
 //! of that lease. While no claim ends, running jobs cost nothing.
 //!
 //! The thread of the client runs these requests, because the work may block the worker's task.

@@ -3,7 +3,7 @@
 //! The state machine chooses the job for a claim and makes every transition
 //! (`state_machine/queue/`). So each call here is one write or a few reads. To wait for a job, a
 //! consumer sends one request, which its member answers when a job is ready
-//! (`node/driver/job_waiters.rs`).
+//! (`node/driver/job_wake_ups.rs`).
 //!
 //! A queue has no record of its own, and so needs no setup. The attempts, the backoff and the time
 //! limit are options of the worker, and each claim stores them with its job. If these options

@@ -33,9 +33,9 @@ use super::waiters::Waiters;
 use super::write_queue::WriteQueue;
 use crate::requests::PendingRequest;
 
-/// The capacity to which the queues of envelopes and effects shrink after an iteration. The mailbox
-/// limits only the bytes of envelopes, so a burst of small ones can make their queue very long.
-const KEPT_ITEMS: usize = 4_096;
+/// The capacity to which the queues of the event loop shrink after an iteration. A burst of small
+/// envelopes, of effects or of ended waits can make a queue very long.
+pub(super) const KEPT_ITEMS: usize = 4_096;
 
 /// The core and the requests that wait for its responses.
 pub struct Driver {
@@ -164,18 +164,20 @@ impl Driver {
     fn pass_on_effects(&mut self, now: Instant) {
         let Self { core, waiters, .. } = self;
         for effect in self.effects.drain(..) {
+            waiters.waits.on_effect(&effect);
             match effect {
-                Effect::WaitQueue(change) => waiters.turns.on_change(change),
+                Effect::WaitQueue(_) | Effect::ClaimEnded { .. } => {}
                 Effect::Transact(attempt) => waiters.key_queues.on_attempt(now, attempt),
                 Effect::JobsReady { queue, count } => waiters.jobs.on_ready(queue, count),
-                Effect::WorkerChanged { queue, lease } => {
-                    waiters.jobs.on_worker_change(&queue, core.machine());
-                    waiters.hand_overs.on_change((queue, lease));
+                Effect::WorkerChanged { queue, .. } => {
+                    waiters.jobs.on_worker_change(&queue, core.machine(), &waiters.waits);
                 }
-                Effect::ClaimEnded { lease, revision } => waiters.claims.on_end(lease, revision),
                 Effect::JobAttemptEnded(attempt) => self.job_reports.on_attempt(now, core, attempt),
                 Effect::HolderExpired(holder) => self.holder_reports.on_expiry(now, core, *holder),
-                Effect::StateReplaced => waiters.on_state_replaced(now),
+                Effect::StateReplaced => {
+                    waiters.key_queues.on_state_replaced(now);
+                    waiters.jobs.on_state_replaced();
+                }
             }
         }
         self.effects.shrink_to(KEPT_ITEMS);

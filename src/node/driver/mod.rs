@@ -22,16 +22,14 @@
 //! This module starts no threads and reads no clock. The event loop holds locks only for short
 //! queue operations.
 
-mod claim_waiters;
 mod directory;
 mod disk_io;
 mod event_loop;
 mod flood_pause;
-mod hand_overs;
 mod held_requests;
 mod holder_reports;
 mod job_reports;
-mod job_waiters;
+mod job_wake_ups;
 mod lookups;
 mod mailbox;
 mod open;

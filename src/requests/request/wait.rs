@@ -56,22 +56,17 @@ requests! {
     ClaimEnd { lease: LeaseId, filter: LeaseFilter, after: Revision } -> ();
     /// Waits until the queue with this directory has a ready job for the consumer with this lease.
     Job { queue: Bytes, lease: LeaseId } -> ();
-    /// How the worker of a client of the first release waits for a [`Job`]. It ends too if the
-    /// claim is spent (`state_machine/queue/claim.rs`). `claim` is a command without a header,
-    /// which is never proposed.
-    StandingClaim { claim: Bytes } -> ();
     /// Waits until the worker with `lease` has received jobs after a revision, or its slots have
     /// changed. A second request for the same worker completes the first with `None`. From format 2
     /// on.
     HandOver { queue: Bytes, lease: LeaseId, after: Revision } -> Option<Box<HandedJobs>>;
 }
 
-// The missing tags belong to `Lookup`.
+// The missing tags belong to `Lookup`, except 13, which only unsupported clients send.
 impl_encode!(enum ChangeWait {
     8: Progress(request),
     9: KeyGone(request),
     10: Job(request),
-    13: StandingClaim(request),
     15: NextTurn(request),
     16: ClaimEnd(request),
     17: KeyTurn(request),
@@ -80,7 +75,6 @@ impl_encode!(enum ChangeWait {
 impl_encode!(struct Progress { revision });
 impl_encode!(struct KeyGone { key });
 impl_encode!(struct Job { queue, lease });
-impl_encode!(struct StandingClaim { claim });
 impl_encode!(struct NextTurn { query });
 impl_encode!(struct ClaimEnd { lease, filter, after });
 impl_encode!(struct KeyTurn { client, call });

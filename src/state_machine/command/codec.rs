@@ -20,8 +20,6 @@ use super::{AllowedSender, Command, CommandProperties, Origin};
 use crate::base::codec::{ByteReader, Encode, Malformed, impl_encode};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, Incarnation, NodeId};
-use crate::error::{Error, Result};
-use crate::state_machine::queue::ClaimCommand;
 use crate::state_machine::restriction::Restriction;
 use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
 
@@ -238,14 +236,6 @@ pub fn decode_entry(mut payload: Bytes) -> Result<(Origin, DecodedCommand), Malf
 /// The restriction may have up to [`MAX_ITEMS`] items, which bounds the memory used for decoding.
 pub fn decode_request(body: Bytes) -> Result<(Command, Restriction), Malformed> {
     decode_body(body, MAX_ITEMS).map(|decoded| (decoded.command, decoded.restriction))
-}
-
-/// Like [`decode_request`], but fails unless the command is a standing claim.
-pub fn decode_standing_claim(body: Bytes) -> Result<(ClaimCommand, Restriction)> {
-    match decode_request(body) {
-        Ok((Command::Claim(claim), restriction)) if claim.is_standing => Ok((claim, restriction)),
-        _ => Err(Error::invalid("the standing claim is malformed")),
-    }
 }
 
 /// Decodes a payload that [`Command::encode`] has produced, and whose header is not set yet.

@@ -4,7 +4,7 @@
 //! learns of handed jobs by a read, which it can repeat on any member.
 //!
 //! The worker may have frozen unnoticed, or have a slow link. So it must claim a last attempt and a
-//! large job itself. Its member wakes it for these (`node/driver/job_waiters.rs`).
+//! large job itself. Its member wakes it for these (`node/driver/job_wake_ups.rs`).
 
 use bytes::Bytes;
 use twox_hash::XxHash3_64;

@@ -20,10 +20,10 @@ use crate::input::CaseReader;
 use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
 use quorate::internals::{
-    ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChosenOrigin, ChunkQuery, ClientFrame, Command,
-    CommandResponse, EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity,
-    LinkStream, MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Request,
-    Response, TRIAL_FORMAT, TurnQuery, TxnCommand, encode_lookup, read, wait,
+    ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChosenOrigin, ChunkQuery, ClientFrame, CommandResponse,
+    EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream,
+    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Request, Response,
+    TRIAL_FORMAT, TurnQuery, TxnCommand, encode_lookup, read, wait,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -343,12 +343,6 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Request> {
         15 => {
             let filter = LeaseFilter::default();
             wait::ClaimEnd { lease: draw.lease(), filter, after: revision }.into()
-        }
-        12 => {
-            let claim = Command::Claim(claim_command(&mut draw));
-            let mut payload = claim.encode();
-            restriction(draw.input, kind, &claim).append_to(&mut payload);
-            wait::StandingClaim { claim: payload.freeze().slice(COMMAND_HEADER_BYTES..) }.into()
         }
         _ => {
             let success = vec![OpCommand::Range(draw.query())];

@@ -6,9 +6,7 @@ use crate::cluster::io::{Input, ReplicaInput, RequestId, RequestInput};
 use crate::cluster::members::{BootstrapRequest, MemberInput};
 use crate::node::driver::lookups;
 use crate::node::driver::mailbox::Mailbox;
-use crate::node::driver::waiters::Waiter;
-use crate::requests::PendingRequest;
-use crate::requests::{ControlRequest, Request, WriteRequest, control, write};
+use crate::requests::{ControlRequest, PendingRequest, Request, WriteRequest, control, write};
 use crate::state_machine::{Command, EncodedCommand, MemberChange};
 
 impl Driver {
@@ -41,11 +39,7 @@ impl Driver {
                     mailbox.mark_completed(1, pending.bytes);
                     pending.response.reserve_slot = None;
                 }
-                if let PendingRequest { request: Request::Wait(wait), response, .. } = pending {
-                    let waiter = Waiter { response, received_at: pending.received_at, deadline };
-                    let machine = self.core.machine();
-                    self.waiters.add(wait, waiter, machine, mailbox, &mut self.responses);
-                }
+                self.waiters.add(pending, self.core.machine(), mailbox.max_timers());
                 return None;
             }
         };

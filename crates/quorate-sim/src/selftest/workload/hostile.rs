@@ -113,10 +113,8 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
         ..ClaimCommand::default()
     };
     let standing = ClaimCommand { is_standing: true, ..claim.clone() };
-    let encode = |command: Command| command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
-    let leave = |command| lookup(id, wait::StandingClaim { claim: encode(command) });
     let write = |origin, sequence, command: Command| {
-        let command = encode(command);
+        let command = command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
         ClientFrame::Write(RelayedWrite {
             origin,
             sequence,
@@ -127,7 +125,7 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
         })
     };
 
-    let command = match rng.below(16) {
+    let command = match rng.below(14) {
         0 => return watch_all(id),
         1 => return lookup(id, wait::Job { queue, lease: LeaseId::default() }),
         2 => {
@@ -152,10 +150,7 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
             Command::Claim(ClaimCommand { lease, acks, max_jobs: 0, ..claim })
         }
         11 => Command::Claim(standing),
-        12 => return leave(Command::Claim(standing)),
-        13 => return leave(Command::Claim(ClaimCommand { max_jobs: usize::MAX, ..standing })),
-        // This write would bypass the dedup window.
-        14 => return leave(Command::Put(allowed)),
+        12 => return lookup(id, wait::HandOver { queue, lease, after: Default::default() }),
         _ => Command::Tick { advance: 1_000_000 },
     };
     write(own, id, command)

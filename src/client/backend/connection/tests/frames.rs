@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::client::frame::{
-    ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite, encode_lookup,
+    ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite, decode_lookup,
+    encode_lookup,
 };
 use crate::client::stream::whole_frame;
 use crate::error::{Error, ErrorKind};
@@ -127,8 +128,10 @@ fn the_frames_of_a_client_match_their_fixture() {
         ClientFrame::Administer { formats },
     ];
     let mut lookups = Vec::from_iter(lookups().iter().map(encode_lookup));
-    // Only clients of the first release sent tag 13. Its sample stays, so the fixture stays frozen.
-    lookups.insert(12, Some(b"\x0d\x05claim"[..].into()));
+    // The fixture also has the wait with tag 13, which only unsupported clients send.
+    let retired = bytes::Bytes::from_static(b"\x0d\x05claim");
+    assert!(decode_lookup(&retired).is_err());
+    lookups.insert(12, Some(retired));
     frames.extend(lookups.into_iter().map(lookup));
     let encode = |frame: &ClientFrame| {
         assert_eq!(ClientFrame::decode(frame.encode()).as_ref(), Ok(frame));

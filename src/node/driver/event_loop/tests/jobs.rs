@@ -5,7 +5,6 @@ use crate::base::ids::LeaseId;
 use crate::error::ErrorKind;
 use crate::mvcc::RangeSet;
 use crate::requests::wait;
-use crate::state_machine::COMMAND_HEADER_BYTES;
 use crate::state_machine::queue::{ClaimCommand, JobChange, JobCommand, NewJob};
 use crate::state_machine::reserved::ReservedKind;
 
@@ -31,15 +30,6 @@ impl SingleMember {
         }));
     }
 
-    /// Waits like the worker of a client of the first release.
-    fn leave_claim(&mut self, tag: u64) -> Waiter {
-        let claim = Command::Claim(ClaimCommand { tag, is_standing: true, ..batch(1) });
-        let body = claim.encode().freeze().slice(COMMAND_HEADER_BYTES..);
-        let waiter = self.submit(wait::StandingClaim { claim: body });
-        self.run_once(|_, _| ());
-        waiter
-    }
-
     fn run_until_next_check(&mut self) {
         self.now.set(self.now.get().after(Duration::from_millis(100)));
         self.run_once(|_, _| ());
@@ -49,22 +39,6 @@ impl SingleMember {
 pub(super) fn batch(max_jobs: usize) -> ClaimCommand {
     let queue = ReservedKind::Queue.directory(b"q").unwrap();
     ClaimCommand { queue, lease: LEASE, max_jobs, ..ClaimCommand::default() }
-}
-
-fn job(change: JobChange) -> Command {
-    Command::Job(JobCommand { queue: ReservedKind::Queue.directory(b"q").unwrap(), change })
-}
-
-/// JOB-33
-#[test]
-fn a_standing_claim_is_answered_when_a_job_is_ready_or_its_tag_is_spent() {
-    let mut member = SingleMember::filled(0, b"").with_room();
-    let [spent, waiting] = [1, 2].map(|tag| member.leave_claim(tag));
-    member.write(&job(JobChange::Unclaim { lease: LEASE, tag: 1 }));
-    member.run_until_next_check();
-    assert!(spent.has_message() && !waiting.has_message());
-    member.enqueue(b"q");
-    assert!(waiting.has_message() && matches!(waiting.recv(), Ok(Ok(Response::Done))));
 }
 
 /// JOB-9

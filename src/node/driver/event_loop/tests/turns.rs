@@ -1,4 +1,4 @@
-//! The waits for a turn, and for the end of a claim.
+//! The waits for a turn, for the end of a claim, and for a change of the members.
 
 use super::jobs::batch;
 use super::*;
@@ -63,4 +63,17 @@ fn the_end_of_a_claim_is_reported_whenever_the_request_arrives() {
     assert!(waiter.has_message());
     assert!(member.wait_for(wait(checked, None)).has_message(), "the request is repeated");
     assert!(!member.wait_for(wait(member.revision(), None)).has_message());
+}
+
+#[test]
+fn each_kind_of_watchers_has_a_limit_that_dropped_ones_do_not_use() {
+    let mut member = SingleMember::new();
+    let of_members = || wait::MembersChange { after: Index::new(u64::MAX) };
+    let mut watchers = Vec::from_iter((0..10).map(|_| member.wait_for(of_members())));
+    let refused = member.wait_for(of_members());
+    assert!(refused.has_message() && !watchers.iter().any(oneshot::Receiver::has_message));
+    assert_eq!(refused.recv().unwrap().unwrap_err().kind(), ErrorKind::Overloaded);
+    assert!(!member.wait_for(wait::AttributesChange { after: u64::MAX }).has_message());
+    watchers.pop();
+    assert!(!member.wait_for(of_members()).has_message());
 }

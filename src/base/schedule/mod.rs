@@ -1,65 +1,41 @@
-//! What both runners and members know about a schedule: its due times, and parts of its record.
+//! What both runners and members know about a schedule: its due times and its record.
 //!
 //! `coordination/schedule/` writes the records. Members read them only for their alarms. All times
 //! are in milliseconds since the Unix epoch.
 
 #[cfg(feature = "cron")]
 mod cron;
+mod record;
 mod timetable;
-
-use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 #[cfg(feature = "cron")]
 pub(crate) use self::cron::{check_pattern, check_unambiguous};
+pub use self::record::MissedRuns;
+pub(crate) use self::record::{JobTemplate, RECORD_VERSION, ScheduleDefinition, ScheduleRecord};
 pub(crate) use self::timetable::{Timetable, Timing};
-use super::codec::{ByteReader, decode_all, impl_encode};
 use super::sync::OnceLock;
 use super::wall_clock::MAX_TIME;
-
-/// The format version, which is the first byte of a record. Records with an unknown version are
-/// skipped.
-pub(crate) const RECORD_VERSION: u64 = 1;
 
 /// How far a cursor can be in the future, or a run overdue, before that is reported. The clocks of
 /// different machines always differ a little.
 pub(crate) const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
-/// A record as the alarms need it: without the job's value and metadata, which can be large.
-///
-/// A test of `coordination/schedule/` checks the order of the fields.
+/// The parts of a record that the alarms need. It lacks the job's value, which can be large.
 pub(crate) struct ScheduleOutline {
     pub(crate) cursor: u64,
-    timing: Timing,
+    pub(crate) is_paused: bool,
     /// The name of the queue.
     pub(crate) queue: Bytes,
-    value: Bytes,
-    metadata: BTreeMap<String, String>,
-    priority: i16,
-    delay: u64,
-    max_len: Option<u64>,
-    missed_runs: MissedRunsLayout,
-    allows_overlap: bool,
-    pub(crate) is_paused: bool,
     pub(crate) last_job: Option<String>,
-    runs: u64,
     skipped: u64,
+    missed_runs: MissedRuns,
+    allows_overlap: bool,
+    timing: Timing,
     /// Computed on demand, so that applying a write never searches a calendar.
     missing_runs: OnceLock<MissingRuns>,
 }
-
-enum MissedRunsLayout {
-    Latest,
-    UpTo(u16),
-    Skip,
-}
-
-impl_encode!(struct ScheduleOutline {
-    cursor, timing, queue, value, metadata, priority, delay, max_len, missed_runs, allows_overlap,
-    is_paused, last_job, runs, skipped; skip missing_runs
-});
-impl_encode!(enum MissedRunsLayout { 1: Latest, 2: UpTo(runs), 3: Skip });
 
 /// The first due times of a schedule that have no job.
 #[derive(Clone, Copy)]
@@ -75,17 +51,25 @@ pub(crate) struct MissingRuns {
 impl ScheduleOutline {
     /// Returns `None` if this release cannot read the record.
     pub(crate) fn parse(record: &[u8]) -> Option<Self> {
-        let reader = ByteReader::new(Bytes::copy_from_slice(record));
-        let (version, whole): (u64, Self) = decode_all(reader, "schedule").ok()?;
-        // A slice would keep the whole record in memory.
-        let queue = Bytes::copy_from_slice(&whole.queue);
-        let outline = Self { queue, value: Bytes::new(), metadata: BTreeMap::new(), ..whole };
-        (version == RECORD_VERSION).then_some(outline)
+        let record = ScheduleRecord::parse(Bytes::copy_from_slice(record))?;
+        let ScheduleDefinition { timing, job, missed_runs, allows_overlap } = record.definition;
+        Some(Self {
+            cursor: record.cursor,
+            is_paused: record.is_paused,
+            // A slice would keep the whole record in memory.
+            queue: Bytes::copy_from_slice(&job.queue),
+            last_job: record.last_job,
+            skipped: record.skipped,
+            missed_runs,
+            allows_overlap,
+            timing,
+            missing_runs: OnceLock::new(),
+        })
     }
 
     /// Returns whether the cursor stays while the last job is unfinished, instead of skipping runs.
     pub(crate) fn waits_for_jobs(&self) -> bool {
-        !self.allows_overlap && matches!(self.missed_runs, MissedRunsLayout::UpTo(_))
+        !self.allows_overlap && matches!(self.missed_runs, MissedRuns::UpTo(_))
     }
 
     /// Returns whether [`missing_runs`](Self::missing_runs) has to search a calendar.

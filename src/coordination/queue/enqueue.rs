@@ -6,10 +6,11 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::metadata::{self, JobMetadata};
-use super::{JobTemplate, Queue, millis, short_millis, ttl_millis};
+use super::{Queue, millis, short_millis, ttl_millis};
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use crate::api::txn::check_handle;
 use crate::api::{EnqueueResponse, IntoBytes, Op, Store, Transaction};
+use crate::base::schedule::JobTemplate;
 use crate::base::wall_clock::wall_time;
 use crate::error::{Error, Result};
 use crate::requests::command;

@@ -33,7 +33,6 @@ mod registration;
 #[cfg(feature = "test-util")]
 mod skip;
 mod supply;
-mod template;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -50,7 +49,6 @@ pub use self::enqueue::Enqueue;
 pub use self::job::{Ack, Job};
 pub use self::listing::{JobCounts, JobInfo, ListJobs};
 pub use self::outcome::{Outcome, Receipt};
-pub(super) use self::template::JobTemplate;
 pub use self::worker::WorkerOptions;
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};

@@ -27,7 +27,6 @@ use bytes::BytesMut;
 use futures_util::future::join_all;
 
 use super::definition::check_change;
-use super::record::{ScheduleDefinition, ScheduleRecord};
 use super::{StoredRecord, end_of_records, read_stored};
 use crate::api::call::CallContext;
 use crate::api::retry::{LoopMonitor, pause};
@@ -36,6 +35,7 @@ use crate::api::{KeyRange, Op, Session, escape_name, unescape_name};
 use crate::base::codec::{Encode, checksum};
 use crate::base::escaped::Escaped;
 use crate::base::ids::LeaseId;
+use crate::base::schedule::{ScheduleDefinition, ScheduleRecord};
 use crate::base::wall_clock::WallClock;
 use crate::coordination::role::DEFAULT_TTL;
 use crate::error::{Error, ErrorKind, Result};

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use super::record::ScheduleDefinition;
 use super::record_key;
 use crate::api::Store;
-use crate::base::codec::impl_encode;
-use crate::base::schedule::{Timetable, Timing};
+use crate::base::schedule::{MissedRuns, ScheduleDefinition, Timetable, Timing};
 use crate::coordination::queue::Enqueue;
 use crate::error::{Error, Result};
 
@@ -64,29 +62,6 @@ pub struct Schedule {
     missed_runs: MissedRuns,
     allows_overlap: bool,
 }
-
-/// Selects which missed due times still run. A due time is missed if it passes without a job, for
-/// example during an outage.
-///
-/// Due times that do not run are [counted](super::ScheduleInfo::skipped) as skipped. [`Schedule`]
-/// has an example.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum MissedRuns {
-    /// Only the latest due time runs, however late it is.
-    #[default]
-    Latest,
-    /// At most this many of the latest due times run, oldest first. The number must be from 1 to
-    /// 1,000.
-    ///
-    /// A run that would [overlap](Schedule::allow_overlap) is not skipped. It waits for the
-    /// unfinished jobs, as long as its due time is still among the latest due times.
-    UpTo(u16),
-    /// The latest due time runs only if it is at most a minute old.
-    Skip,
-}
-
-impl_encode!(enum MissedRuns { 1: Latest, 2: UpTo(runs), 3: Skip });
 
 impl Schedule {
     /// Creates a schedule that is due at each multiple of `interval` since the Unix epoch.

@@ -5,10 +5,9 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 use super::name_of;
-use super::record::ScheduleRecord;
 use crate::api::KeyValue;
 use crate::base::codec::impl_encode;
-use crate::base::schedule::Timetable;
+use crate::base::schedule::{ScheduleRecord, Timetable};
 use crate::base::wall_clock::to_system_time;
 use crate::error::Error;
 

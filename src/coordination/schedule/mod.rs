@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   definition.rs    what a program declares
-//!   record.rs        the stored record, and the transaction that changes it
+//!   record.rs        the changes of the stored record, and their transaction
 //!   deletion.rs      the marker that a deleted schedule leaves
 //!   runner.rs        the loop that waits for the due times, which `base/schedule/` computes
 //!   declarer.rs      which definition is stored while runners disagree
@@ -45,11 +45,11 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 use self::declarer::{delete_author, has_author};
+pub use self::definition::Schedule;
 use self::definition::check_change;
-pub use self::definition::{MissedRuns, Schedule};
 use self::deletion::{delete_record, was_deleted};
 pub use self::info::{ScheduleInfo, ScheduleSummary};
-use self::record::{RunWrite, ScheduleDefinition, ScheduleRecord};
+use self::record::RunWrite;
 pub use self::runner::ScheduleRunner;
 #[cfg(any(test, feature = "internals"))]
 pub(crate) use self::steady_clock::without_jumps;
@@ -57,7 +57,8 @@ use crate::api::call::{Call, CallContext};
 use crate::api::watch::RangeContents;
 use crate::api::{KeyRange, ReservedKey, ReservedKind, Store};
 use crate::base::ids::Revision;
-use crate::base::schedule::Timing;
+pub use crate::base::schedule::MissedRuns;
+use crate::base::schedule::{ScheduleDefinition, ScheduleRecord, Timing};
 use crate::base::wall_clock::WallClock;
 use crate::coordination::queue::KeyCondition;
 use crate::error::{Error, ErrorKind, Result};

@@ -1,49 +1,26 @@
-//! The stored record of a schedule, and the ids of its jobs.
+//! How the record of a schedule changes, and the ids of its jobs.
 
 use std::fmt;
 use std::time::SystemTime;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
 use super::{MissedRuns, name_of, record_key};
 use crate::api::call::CallContext;
 use crate::api::{Compare, KeyRange, KeyValue, Op, Txn};
-use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
+use crate::base::codec::Encode;
 use crate::base::ids::Revision;
-use crate::base::schedule::{RECORD_VERSION, Timetable, Timing, due_time_of, is_ahead};
+use crate::base::schedule::{
+    RECORD_VERSION, ScheduleDefinition, ScheduleRecord, Timetable, due_time_of, is_ahead,
+};
 use crate::base::wall_clock::to_system_time;
 use crate::coordination::queue::{
-    Enqueue, Job, JobTemplate, KeyCondition, KeyTerms, OrderingKeyBusy, SCHEDULED_PREFIX,
+    Enqueue, Job, KeyCondition, KeyTerms, OrderingKeyBusy, SCHEDULED_PREFIX,
 };
 use crate::error::{Error, ErrorKind, Result};
 
 /// The maximum lateness that [`MissedRuns::Skip`] allows for a run, in milliseconds.
 const MAX_LATENESS: u64 = 60_000;
-
-/// A schedule's settings, as the program has declared them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ScheduleDefinition {
-    pub(super) timing: Timing,
-    pub(super) job: JobTemplate,
-    pub(super) missed_runs: MissedRuns,
-    pub(super) allows_overlap: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ScheduleRecord {
-    pub(super) definition: ScheduleDefinition,
-    pub(super) is_paused: bool,
-    /// The time up to which the schedule has been handled. Every due time up to it has run, was
-    /// skipped, or is older than the schedule.
-    pub(super) cursor: u64,
-    pub(super) last_job: Option<String>,
-    pub(super) runs: u64,
-    pub(super) skipped: u64,
-}
-
-impl_encode!(struct ScheduleDefinition { timing, job, missed_runs, allows_overlap });
-// Members read records too, for their alarms: see `base/schedule/mod.rs`.
-impl_encode!(struct ScheduleRecord { cursor, definition, is_paused, last_job, runs, skipped });
 
 impl ScheduleDefinition {
     /// Returns whether only the newest run matters, so that it replaces a run that waits.
@@ -78,11 +55,6 @@ impl ScheduleRecord {
             );
             Error::new(ErrorKind::Undecodable, text)
         })
-    }
-
-    pub(super) fn parse(bytes: Bytes) -> Option<Self> {
-        let (version, record): (u64, _) = decode_all(ByteReader::new(bytes), "schedule").ok()?;
-        (version == RECORD_VERSION).then_some(record)
     }
 
     pub(super) fn redefined(mut self, definition: ScheduleDefinition, now: u64) -> Self {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join};
 
 use super::declarer::Declarer;
-use super::record::{RunWrite, ScheduleDefinition, ScheduleRecord, job_id};
+use super::record::{RunWrite, job_id};
 use super::steady_clock::without_jumps;
 use super::{Schedules, all_records, name_of};
 use crate::api::call::{CallContext, PollMonitor, polled_after_completion};
@@ -29,7 +29,7 @@ use crate::base::escaped::Escaped;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::replaced_schedules::ReplacedSchedule;
-use crate::base::schedule::Timetable;
+use crate::base::schedule::{ScheduleDefinition, ScheduleRecord, Timetable};
 use crate::base::time::Instant;
 use crate::base::wall_clock::WallClock;
 use crate::coordination::queue::KeyCondition;

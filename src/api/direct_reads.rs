@@ -4,7 +4,6 @@
 //! event loop. A client sends a request, which its member runs with the functions of this file.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -117,8 +116,7 @@ impl Store {
         while store.info().revision < revision {
             // Watch all keys, because a change to any key can advance the store to `revision`.
             let watch = store.watch(KeyRange::all()).include_reserved();
-            let mut watcher = watch.from_revision(revision).start()?;
-            poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
+            watch.wait_for_event(revision, |_| true).await?;
         }
         Ok(())
     }

@@ -26,6 +26,7 @@ mod set;
 mod tests;
 mod watcher;
 
+use std::future::poll_fn;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ use crate::base::ids::{Revision, WatchId};
 use crate::error::{Error, ErrorKind, Result};
 pub use crate::mvcc::watch::WatchCanceller;
 use crate::mvcc::watch::{EventCursor, Notifier, WatchSpec};
-use crate::mvcc::{EventFilter, KeyRange, ReservedKeys};
+use crate::mvcc::{Event, EventFilter, KeyRange, ReservedKeys};
 
 /// A builder for a [`Watcher`], created by [`Store::watch`].
 ///
@@ -213,6 +214,16 @@ impl Watch {
         self.spec.from = None;
         let store = self.store.clone();
         ListAndWatch { call: MethodCall::new(&store, Read::new(ListQuery::new(self))) }
+    }
+
+    /// Starts a watcher at `from`, and waits for an event like [`Watcher::poll_event`].
+    pub(crate) async fn wait_for_event(
+        self,
+        from: Revision,
+        is_relevant: fn(&Event) -> bool,
+    ) -> Result<()> {
+        let mut watcher = self.from_revision(from).start()?;
+        poll_fn(|context| watcher.poll_event(context, &is_relevant)).await
     }
 
     pub(super) fn reserved_keys(&self) -> ReservedKeys {

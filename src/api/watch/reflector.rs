@@ -99,6 +99,21 @@ impl Reflector {
         Self::continue_listing(context, watch, listed, monitor).await
     }
 
+    /// Like [`open`](Self::open), but retries until an error is fatal. Also returns the first item.
+    pub(crate) async fn open_with_retries(
+        context: &CallContext,
+        watch: Watch,
+        monitor: &Arc<LoopMonitor>,
+    ) -> Result<(Self, RangeUpdate)> {
+        let mut retry = monitor.retry();
+        loop {
+            match Self::open(context, watch.clone(), monitor).await {
+                Ok((reflector, contents)) => return Ok((reflector, RangeUpdate::Listed(contents))),
+                Err(error) => retry.pause_after(error).await?,
+            }
+        }
+    }
+
     /// Like [`open`](Self::open), for a caller that has already tried to list the range.
     pub(crate) async fn continue_listing(
         context: &CallContext,

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::wait_for_event;
 use crate::api::call::{Call, CallContext, SET_LONGER_TIMEOUT};
 use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store, run_fenced, run_unless};
 use crate::base::ids::Revision;
@@ -174,7 +173,7 @@ impl DoubleBarrierKeys {
             let Some(others) = others else {
                 let entry_changed = guard.entry().changed_after(revision)?;
                 let ready_key = self.queue.store.watch(self.ready_key.clone()).no_deletes();
-                let opened = wait_for_event(ready_key, revision, |_| true);
+                let opened = ready_key.wait_for_event(revision.next(), |_| true);
                 let (Ok(result) | Err(result)) = run_unless(entry_changed, opened).await;
                 result?;
                 continue;
@@ -291,7 +290,8 @@ impl DoubleBarrierKeys {
             let Some(other) = first.filter(|kv| kv.create_revision() <= opened_at) else { break };
             is_last = false;
             let other = self.queue.store.watch(other.key());
-            wait_for_event(other, revision, |event| !is_entry_of_any_wait_queue(event.kv()))
+            other
+                .wait_for_event(revision.next(), |event| !is_entry_of_any_wait_queue(event.kv()))
                 .await?;
         }
         if is_last {

@@ -19,7 +19,6 @@ mod double;
 #[cfg(test)]
 mod tests;
 
-use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,9 +26,8 @@ use bytes::Bytes;
 pub use self::double::{BarrierGuard, DoubleBarrier};
 use super::wait_queue::set_barrier_key;
 use crate::api::call::{Call, SET_LONGER_TIMEOUT};
-use crate::api::watch::Watch;
-use crate::api::{Event, KeyValue, ReservedKind, Session, Store, map_missing_lease, session_lease};
-use crate::base::ids::{LeaseId, Revision};
+use crate::api::{KeyValue, ReservedKind, Session, Store, map_missing_lease, session_lease};
+use crate::base::ids::LeaseId;
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
 
@@ -151,18 +149,9 @@ async fn pass(store: Store, key: Bytes) -> Result<()> {
     let mut got = store.get(key.clone()).await?;
     let Some(set_at) = got.kv.as_ref().map(KeyValue::create_revision) else { return Ok(()) };
     while got.kv.is_some_and(|kv| kv.create_revision() == set_at) {
-        wait_for_event(store.watch(key.clone()).no_puts(), got.header.revision, |_| true).await?;
+        let deletions = store.watch(key.clone()).no_puts();
+        deletions.wait_for_event(got.header.revision.next(), |_| true).await?;
         got = store.get(key.clone()).serializable().timeout(Duration::MAX).await?;
     }
     Ok(())
-}
-
-/// Waits for an event after `revision`, like [`Watcher::poll_event`](crate::watch::Watcher).
-async fn wait_for_event(
-    watch: Watch,
-    revision: Revision,
-    is_relevant: fn(&Event) -> bool,
-) -> Result<()> {
-    let mut watcher = watch.from_revision(revision.next()).start()?;
-    poll_fn(|context| watcher.poll_event(context, &is_relevant)).await
 }

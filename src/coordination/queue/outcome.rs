@@ -1,7 +1,6 @@
 //! Waiting for the outcome of a job, with ordinary reads and a watcher.
 
 use std::fmt;
-use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -216,8 +215,7 @@ impl OutcomeReader {
                 return Ok(outcome);
             }
             let watch = self.store.watch(self.key(JobPart::Outcome));
-            let mut watcher = watch.from_revision(read.header.revision.next()).start()?;
-            poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
+            watch.wait_for_event(read.header.revision.next(), |_| true).await?;
             read = self.read().serializable().timeout(Duration::MAX).await?;
         }
     }

@@ -3,8 +3,6 @@
 //! The call consists of ordinary reads and a retry, so members need no command for tests. Advancing
 //! the lease clock instead would also expire the session of the worker under test.
 
-use std::future::poll_fn;
-
 use super::listing::repeat_if_compacted;
 use super::{JobInfo, Queue};
 use crate::api::call::{Call, SET_LONGER_TIMEOUT};
@@ -48,12 +46,12 @@ impl<T: ?Sized> Queue<T> {
                 let (Some(record), revision) = reader.find_record(&id).await? else {
                     return Ok(None);
                 };
-                let changes =
-                    reader.context.store.watch(record.key()).from_revision(revision.next());
-                Ok(Some((reader.describe(vec![record], revision).await?.remove(0), changes)))
+                let watch = reader.context.store.watch(record.key());
+                let changed = watch.wait_for_event(revision.next(), |_| true);
+                Ok(Some((reader.describe(vec![record], revision).await?.remove(0), changed)))
             };
             loop {
-                let Some((job, changes)) = repeat_if_compacted(find).await? else {
+                let Some((job, changed)) = repeat_if_compacted(find).await? else {
                     return Ok(None);
                 };
                 match job.state {
@@ -62,10 +60,7 @@ impl<T: ?Sized> Queue<T> {
                         return Ok(Some(job));
                     }
                     JobState::Dead | JobState::Done => return Ok(None),
-                    JobState::Blocked | JobState::Ready | JobState::Claimed => {
-                        let mut watcher = changes.start()?;
-                        poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
-                    }
+                    JobState::Blocked | JobState::Ready | JobState::Claimed => changed.await?,
                 }
             }
         });

@@ -94,7 +94,9 @@ impl<'a> Declarer<'a> {
         }
         self.declare_all(given.iter().collect(), DeclarationCause::Start).await?;
 
-        let (mut reflector, mut update) = self.watch_authors().await?;
+        let watch = self.context.store.watch(KeyRange::prefix(author_key(AUTHOR, "")));
+        let (mut reflector, mut update) =
+            Reflector::open_with_retries(self.context, watch, self.monitor).await?;
         loop {
             let names = names_without_author(&update);
             let affected = names.iter().filter_map(|name| given.get_key_value(name));
@@ -105,17 +107,6 @@ impl<'a> Declarer<'a> {
                 self.declare_all(deferred, DeclarationCause::NoTakeover).await?;
             }
             update = poll_fn(|context| reflector.poll_item(context)).await?;
-        }
-    }
-
-    async fn watch_authors(&self) -> Result<(Reflector, RangeUpdate)> {
-        let mut retry = self.monitor.retry();
-        loop {
-            let watch = self.context.store.watch(KeyRange::prefix(author_key(AUTHOR, "")));
-            match Reflector::open(self.context, watch, self.monitor).await {
-                Ok((reflector, contents)) => return Ok((reflector, RangeUpdate::Listed(contents))),
-                Err(error) => retry.pause_after(error).await?,
-            }
         }
     }
 

@@ -188,26 +188,14 @@ struct RunnerContext<'a> {
 }
 
 impl RunnerContext<'_> {
-    /// Reads the stored schedules, and starts to follow their changes.
-    async fn open(&self) -> Result<(Reflector, WatchedSchedules)> {
-        let Self { context, monitor, .. } = self;
-        let mut retry = monitor.retry();
-        loop {
-            match Reflector::open(context, context.store.watch(all_records()), monitor).await {
-                Ok((reflector, contents)) => {
-                    let mut schedules = WatchedSchedules::default();
-                    schedules.apply(RangeUpdate::Listed(contents), self);
-                    return Ok((reflector, schedules));
-                }
-                Err(error) => retry.pause_after(error).await?,
-            }
-        }
-    }
-
     /// Runs the stored schedules. Completes only with an error that ends loops.
     async fn run_all(&self) -> Result<()> {
         let store = &self.context.store;
-        let (mut reflector, mut schedules) = self.open().await?;
+        let watch = store.watch(all_records());
+        let (mut reflector, listed) =
+            Reflector::open_with_retries(self.context, watch, self.monitor).await?;
+        let mut schedules = WatchedSchedules::default();
+        schedules.apply(listed, self);
         let mut pace = Pace::starting_at(store.now());
         loop {
             while let Some(update) = reflector.pull()? {

@@ -24,13 +24,11 @@ use futures_core::stream::{FusedStream, Stream};
 
 use super::read_query::{Read, ReadQuery, impl_freshness_options};
 use crate::api::Store;
-use crate::api::call::{MethodCall, PendingResponse, Steps, impl_call};
+use crate::api::call::{MethodCall, Steps, impl_call};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::Result;
-use crate::mvcc::{
-    KeyRange, KeyValue, KeyValues, MissingValues, MvccReader, ReservedKeys, RevisionPin,
-};
+use crate::mvcc::{KeyRange, KeyValue, MissingValues, MvccReader, ReservedKeys, RevisionPin};
 use crate::requests::{ChunkPage, ChunkQuery, Freshness, read};
 
 /// The number of keys in the first chunk.
@@ -161,11 +159,8 @@ enum ChunksState {
     Returned,
     /// The next page can be read or requested.
     Idle,
-    /// A client waits for the next page from its member.
-    Requested(PendingResponse<ChunkPage>),
-    /// Some values of the page are not in memory, and the node is reading them from disk.
-    Loading(ChunkPage, PendingResponse<Vec<KeyValue>>),
-    Received(ChunkPage),
+    /// The next page. A client waits for its member, and a node for the values that are on disk.
+    Reading(Steps<ChunkPage>),
     Ended,
 }
 
@@ -265,7 +260,7 @@ impl ReadQuery for ChunksQuery {
         page: ChunkPage,
         _: Option<Instant>,
     ) -> Result<Steps<RangeChunks>> {
-        let reader = self.reader(store, page.revision, ChunksState::Received(page));
+        let reader = self.reader(store, page.revision, ChunksState::Reading(Steps::Done(page)));
         Ok(Steps::Done(RangeChunks::new(reader)))
     }
 }
@@ -333,46 +328,34 @@ impl ChunkReader {
                     context.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                ChunksState::Returned | ChunksState::Idle => self.start_read()?,
-                ChunksState::Requested(mut pending) => {
-                    let Poll::Ready(response) = Pin::new(&mut pending).poll(context) else {
-                        self.state = ChunksState::Requested(pending);
+                ChunksState::Returned | ChunksState::Idle => {
+                    ChunksState::Reading(self.start_read()?)
+                }
+                ChunksState::Reading(Steps::Left(mut steps)) => {
+                    let Poll::Ready(page) = steps.poll(context) else {
+                        self.state = ChunksState::Reading(Steps::Left(steps));
                         return Poll::Pending;
                     };
-                    ChunksState::Received(response?)
+                    ChunksState::Reading(Steps::Done(page?))
                 }
-                ChunksState::Loading(mut page, mut pending) => {
-                    let Poll::Ready(response) = Pin::new(&mut pending).poll(context) else {
-                        self.state = ChunksState::Loading(page, pending);
-                        return Poll::Pending;
-                    };
-                    page.replace_stubs(response?);
-                    ChunksState::Received(page)
-                }
-                ChunksState::Received(page) => return Poll::Ready(Ok(Some(page))),
+                ChunksState::Reading(Steps::Done(page)) => return Poll::Ready(Ok(Some(page))),
                 ChunksState::Ended => return Poll::Ready(Ok(None)),
             };
         }
     }
 
-    /// Reads the next page on a node, or requests it on a client. Returns the new state.
-    fn start_read(&self) -> Result<ChunksState> {
+    /// Reads the next page on a node, or requests it on a client.
+    fn start_read(&self) -> Result<Steps<ChunkPage>> {
         if let Some(pin) = &self.pin {
             // Fails if the node has shut down.
             let reader = self.store.reader()?;
-            return Ok(match read_chunk(reader, pin, &self.query, self.reserved)? {
-                (page, None) => ChunksState::Received(page),
-                (page, Some(missing)) => {
-                    ChunksState::Loading(page, self.store.request_values(missing, None)?)
-                }
-            });
+            let (page, missing) = read_chunk(reader, pin, &self.query, self.reserved)?;
+            return Ok(self.store.finish_read(page, missing, None, |_, page| page));
         }
 
         let freshness = Freshness { at_least: self.revision, ..Freshness::default() };
         let request = read::Chunk { query: self.query.clone(), freshness };
-        self.store
-            .start(request, self.store.backend_limits().request_timeout)
-            .map(ChunksState::Requested)
+        self.store.start(request, self.store.backend_limits().request_timeout).map(Steps::of)
     }
 
     /// Keeps the selected keys of `page`, and prepares the query for the next page.

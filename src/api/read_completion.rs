@@ -20,7 +20,7 @@ impl Store {
     /// order.
     ///
     /// Without a `deadline`, the request has the `request_timeout` of the node.
-    pub(crate) fn request_values(
+    fn request_values(
         &self,
         missing: MissingValues,
         deadline: Option<Instant>,

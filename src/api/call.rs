@@ -20,6 +20,7 @@ mod task;
 
 use std::fmt;
 use std::future::Future;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -363,17 +364,9 @@ impl CallContext {
         token: Revision,
         wait: impl Future<Output = T>,
     ) -> T {
-        struct Queued<'a>(&'a Mutex<Option<Revision>>);
-
-        impl Drop for Queued<'_> {
-            fn drop(&mut self) {
-                *self.0.lock() = None;
-            }
-        }
-
         let _queued = self.limit.as_ref().map(|limit| {
             *limit.queued_token.lock() = Some(token);
-            Queued(&limit.queued_token)
+            DropGuard::new(&limit.queued_token, |token| *token.lock() = None)
         });
         wait.await
     }

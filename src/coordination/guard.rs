@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::{Future, pending};
+use std::mem::DropGuard;
 
 use bytes::Bytes;
 
@@ -142,10 +143,14 @@ impl LockGuard {
     ///
     /// If `work` is dropped, the key stays until the latest time that `valid_until` has returned.
     pub(super) async fn run_while_held<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let mut running = RunningWork(Some(&self.entry));
+        let mut is_running = DropGuard::new(true, |is_running| {
+            if is_running {
+                self.entry.on_work_dropped();
+            }
+        });
         let work = async {
             let output = work.await;
-            running.0 = None;
+            *is_running = false;
             output
         };
         let is_released = || self.entry.is_released();
@@ -329,17 +334,6 @@ impl Drop for LockGuard {
         self.count_end();
         if matches!(self.owner, EntryOwner::Guard { .. }) {
             self.entry.leave_in_background();
-        }
-    }
-}
-
-/// Tells an entry that its work was dropped. The field is `None` after the work has returned.
-struct RunningWork<'a>(Option<&'a WaitQueueEntry>);
-
-impl Drop for RunningWork<'_> {
-    fn drop(&mut self) {
-        if let Some(entry) = self.0 {
-            entry.on_work_dropped();
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::requests::MAX_RESEND_INTERVALS;
 
 /// The part of the configuration that the replica uses.
 #[derive(Clone, Debug)]
+#[cfg_attr(test, derive(Default))]
 pub struct ReplicationSettings {
     /// The duration of a Raft tick: half a heartbeat interval.
     pub tick: Duration,
@@ -128,40 +129,18 @@ pub fn test_settings() -> ReplicationSettings {
         max_append_bytes: 1 << 16,
         max_inflight: 64,
         max_uncommitted_bytes: 64 << 20,
-        snapshot_count: 0,
-        snapshot_log_bytes: 0,
-        disk_margin_bytes: 0,
-        log_growth_bytes: 0,
-        snapshot_catchup_entries: 0,
-        value_memory_bytes: 0,
         throttle_bytes: u64::MAX,
-        buffers: BufferBudget::default(),
         scrub_interval: second,
         max_message_bytes: MIN_MESSAGE_BYTES,
         max_request_bytes: MIN_MESSAGE_BYTES,
-        max_pinned_revisions: 0,
-        max_watch_history_bytes: 0,
-        retention: RetentionPolicy::default(),
-        quota_bytes: 0,
-        max_changes: 0,
-        max_origins: 0,
-        name: String::new(),
-        address: None,
-        seeds: Vec::new(),
-        token: String::new(),
-        zone: None,
-        application_version: None,
         may_vote: true,
-        voter_priority: 0,
         voters: 1,
-        bootstrap_if_all_empty: false,
-        autopilot: false,
         remove_after: second,
         promotion_delay: second,
         invitation_ttl: second,
-        state_check_interval: Duration::ZERO,
         formats: FormatRange::SUPPORTED,
         agreed_formats: FormatRange::SUPPORTED,
         rise_minute: second * 60,
+        ..ReplicationSettings::default()
     }
 }

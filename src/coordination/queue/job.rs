@@ -590,8 +590,7 @@ fn with_short_reason(change: &JobChange) -> Option<JobChange> {
 
 /// Returns the longest prefix of `text` that fits in `max_bytes`.
 fn truncate(text: &str, max_bytes: usize) -> &str {
-    let mut parts = (0..=max_bytes.min(text.len())).rev().filter_map(|end| text.get(..end));
-    parts.next().unwrap_or_default()
+    text.get(..text.floor_char_boundary(max_bytes)).unwrap_or_default()
 }
 
 /// A request that deletes a finished job, created by [`Job::ack`].

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -157,15 +158,7 @@ pub(super) fn suspend_after_loss(
 
 /// Suspends the renewals of a session until the future is dropped.
 async fn suspend_renewals(session_ref: SessionRef) {
-    struct Suspension(SessionRef);
-
-    impl Drop for Suspension {
-        fn drop(&mut self) {
-            self.0.end_stall();
-        }
-    }
-
     session_ref.begin_stall();
-    let _suspension = Suspension(session_ref);
+    let _suspension = DropGuard::new(session_ref, |session_ref| session_ref.end_stall());
     pending::<()>().await;
 }

@@ -5,6 +5,7 @@
 //! only the session, and enters the queue in the usual way, which also reports any error.
 
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::task::Poll;
 
@@ -12,17 +13,6 @@ use super::{Entered, EntryRequest};
 use crate::api::call::CallContext;
 use crate::api::{KeyAge, KeyDeletion, LeaseChoice, SessionRef};
 use crate::error::Result;
-
-/// Deletes a key unless a guard has taken it over.
-struct UnownedKey(Option<KeyDeletion>);
-
-impl Drop for UnownedKey {
-    fn drop(&mut self) {
-        if let Some(deletion) = self.0.take() {
-            deletion.run_in_background();
-        }
-    }
-}
 
 impl EntryRequest {
     /// Runs `open`. If its first poll submits a grant with `choice`, also creates the entry.
@@ -52,14 +42,16 @@ impl EntryRequest {
         };
 
         let age = KeyAge::CreatedAt(created.token);
-        let mut unowned = UnownedKey(Some(KeyDeletion::new(store, key.clone(), lease, age)));
+        // Delete the key unless a guard takes it over.
+        let deletion = KeyDeletion::new(store, key.clone(), lease, age);
+        let unowned = DropGuard::new(deletion, KeyDeletion::run_in_background);
         let session = open.await?;
         let session_ref = session_of(&session);
         // The session has another lease if the chosen id was in use, or if the grant was too late.
         if session_ref.lease() != lease {
             return Ok((session, None));
         }
-        unowned.0 = None;
+        DropGuard::dismiss(unowned);
         let waiter = session_ref.waiter_key(store, key.clone(), seen);
         let entered = self.adopt(session_ref, key, created, waiter).ok();
         Ok((session, entered))

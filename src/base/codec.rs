@@ -201,31 +201,6 @@ pub fn checksum(seed: u32, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Writes a cluster configuration: four lists of members, each with a length prefix, and a flag.
-pub fn put_conf(out: &mut BytesMut, conf: &ConfState) {
-    for list in [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next] {
-        put_len(out, list.len());
-        for id in list {
-            out.put_u64_le(id.get());
-        }
-    }
-    out.put_u8(u8::from(conf.auto_leave));
-}
-
-/// Reads a cluster configuration. The consensus module checks whether it is valid.
-pub fn read_conf(reader: &mut ByteReader) -> Result<ConfState, Malformed> {
-    let mut list = || -> Result<Vec<NodeId>, Malformed> {
-        let count = reader.count(8, "member list")?;
-        (0..count).map(|_| Ok(NodeId::new(reader.u64("member id")?))).collect()
-    };
-    let voters = list()?;
-    let learners = list()?;
-    let voters_outgoing = list()?;
-    let learners_next = list()?;
-    let auto_leave = bool::decode_from(reader, "auto leave")?;
-    Ok(ConfState { voters, learners, voters_outgoing, learners_next, auto_leave })
-}
-
 /// A type with exactly one encoding for each value, in each [`IntegerFormat`].
 ///
 /// Decoding accepts only that encoding. So encoding a decoded value always reproduces the original
@@ -561,14 +536,27 @@ macro_rules! impl_encode_map {
 
 impl_encode_map!(BTreeMap, VecMap);
 
-/// A `ConfState` is encoded as in file headers, regardless of the `IntegerFormat`.
+/// A configuration has four lists of members and a flag, with integers of a fixed width in every
+/// `IntegerFormat`. The consensus module checks whether a decoded configuration is valid.
 impl Encode for ConfState {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        put_conf(out.buffer(), self);
+        for list in [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next] {
+            list.encode_to(&mut FixedWidthWriter(out.buffer()));
+        }
+        self.auto_leave.encode_to(out);
     }
 
     fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {
-        read_conf(reader)
+        let mut list = || -> Result<Vec<NodeId>, Malformed> {
+            let count = reader.count(8, "member list")?;
+            (0..count).map(|_| Ok(NodeId::new(reader.u64("member id")?))).collect()
+        };
+        let voters = list()?;
+        let learners = list()?;
+        let voters_outgoing = list()?;
+        let learners_next = list()?;
+        let auto_leave = bool::decode_from(reader, "auto leave")?;
+        Ok(Self { voters, learners, voters_outgoing, learners_next, auto_leave })
     }
 }
 

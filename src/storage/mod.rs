@@ -58,7 +58,6 @@ mod lock;
 mod receiver;
 mod sector;
 mod snapshot;
-mod snapshot_metadata;
 pub(crate) mod stopped;
 #[cfg(test)]
 #[expect(clippy::cast_possible_truncation, reason = "the test values are small")]

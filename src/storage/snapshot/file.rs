@@ -18,9 +18,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
 use super::super::file_header::{self, Magic};
-use super::super::snapshot_metadata::{put_metadata, read_metadata};
 use super::super::{corrupt_error, io_context};
-use crate::base::codec::{ByteReader, Malformed, checksum, put_len};
+use crate::base::codec::{
+    ByteReader, Encode, FixedWidthWriter, Malformed, checksum, decode_all, impl_encode, put_len,
+};
 use crate::base::entry::{Section, SnapshotMetadata};
 use crate::base::format::Format;
 use crate::base::ids::{ClusterId, Revision};
@@ -53,6 +54,9 @@ pub struct SnapshotHeader {
     /// reader takes the value from the state, and only compares it with this one.
     pub compacted: Revision,
 }
+
+// The format is in the prologue.
+impl_encode!(struct SnapshotHeader { cluster, metadata, revision, compacted; skip format });
 
 /// The size and the hash of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,10 +140,7 @@ impl<S: FnMut(&[u8]) -> Result<()>> SnapshotWriter<S> {
 /// Writes the prologue and the header. Returns the crc that the first section continues from.
 fn put_header(out: &mut BytesMut, header: &SnapshotHeader) -> u32 {
     let mut body = BytesMut::new();
-    body.put_u64_le(header.cluster.get());
-    put_metadata(&mut body, &header.metadata);
-    body.put_u64_le(header.revision.get());
-    body.put_u64_le(header.compacted.get());
+    header.encode_to(&mut FixedWidthWriter(&mut body));
     let crc = checksum(0, &body);
     let mut prologue = file_header::encode(MAGIC, header.format);
     put_len(&mut prologue, body.len());
@@ -234,19 +235,9 @@ pub(super) fn open(
     }
     sections.hash.write(&prologue);
     sections.hash.write(&body);
-    let header = decode_header(format, body)
+    let header = decode_all(ByteReader::fixed_width(body), "snapshot header")
         .map_err(|error| corrupt_error(path, PROLOGUE_BYTES as u64, error))?;
-    Ok((header, sections))
-}
-
-fn decode_header(format: Format, body: Bytes) -> Result<SnapshotHeader, Malformed> {
-    let mut reader = ByteReader::new(body);
-    let cluster = ClusterId::new(reader.u64("cluster")?);
-    let metadata = read_metadata(&mut reader)?;
-    let revision = Revision::new(reader.u64("revision")?);
-    let compacted = Revision::new(reader.u64("compacted revision")?);
-    reader.expect_end("snapshot header")?;
-    Ok(SnapshotHeader { format, cluster, metadata, revision, compacted })
+    Ok((SnapshotHeader { format, ..header }, sections))
 }
 
 /// Returns the kind and length of a section.

@@ -14,8 +14,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::super::sector::SectorWriter;
-use super::super::snapshot_metadata::{put_metadata, read_metadata};
-use crate::base::codec::{ByteReader, Malformed, checksum, put_len};
+use crate::base::codec::{
+    ByteReader, Encode, FixedWidthWriter, Malformed, checksum, decode_all, impl_encode, put_len,
+};
 use crate::base::entry::{Entry, EntryKind, HardState, LogPosition, SnapshotMetadata};
 use crate::base::ids::{Index, NodeId, Term};
 
@@ -40,6 +41,8 @@ pub(in crate::storage) struct LogStart {
     /// log then needs no snapshot file.
     pub(in crate::storage) is_genesis: bool,
 }
+
+impl_encode!(struct LogStart { is_genesis, metadata });
 
 /// The content of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,8 +78,7 @@ pub(super) fn put_hard_state(out: &mut SectorWriter, chain: u32, state: &HardSta
 
 pub(super) fn put_log_start(out: &mut SectorWriter, chain: u32, log_start: &LogStart) -> u32 {
     let mut payload = BytesMut::new();
-    payload.put_u8(u8::from(log_start.is_genesis));
-    put_metadata(&mut payload, &log_start.metadata);
+    log_start.encode_to(&mut FixedWidthWriter(&mut payload));
     put_record(
         out,
         chain,
@@ -183,15 +185,7 @@ pub(super) fn decode(record: Bytes, chain: u32) -> Result<Option<(WalRecord, u32
 }
 
 fn decode_log_start(payload: Bytes) -> Result<LogStart, Malformed> {
-    let mut reader = ByteReader::new(payload);
-    let is_genesis = match reader.u8("log start")? {
-        0 => false,
-        1 => true,
-        _ => return Err(Malformed { what: "log start" }),
-    };
-    let metadata = read_metadata(&mut reader)?;
-    reader.expect_end("log start")?;
-    Ok(LogStart { metadata, is_genesis })
+    decode_all(ByteReader::fixed_width(payload), "log start")
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use super::super::super::sector::SectorOwner;
 use super::*;
+use crate::base::entry::ConfState;
 use crate::testing::effort::proptest_cases;
 use proptest::prelude::*;
 
@@ -28,6 +29,25 @@ proptest! {
         if other != chain {
             prop_assert_eq!(decode(bytes, other), Ok(None));
         }
+    }
+
+    #[test]
+    fn a_log_start_is_read_back(
+        lists: [Vec<u64>; 4], auto_leave: bool, index: u64, term: u64, is_genesis: bool,
+    ) {
+        let [voters, learners, voters_outgoing, learners_next] =
+            lists.map(|list| list.into_iter().map(NodeId::new).collect::<Vec<_>>());
+        let conf = ConfState { voters, learners, voters_outgoing, learners_next, auto_leave };
+        let metadata = SnapshotMetadata { index: Index::new(index), term: Term::new(term), conf };
+        let log_start = LogStart { metadata, is_genesis };
+        let mut payload = BytesMut::new();
+        log_start.encode_to(&mut FixedWidthWriter(&mut payload));
+        prop_assert_eq!(decode_log_start(payload.freeze()), Ok(log_start));
+    }
+
+    #[test]
+    fn the_metadata_of_a_log_start_survives_any_bytes(bytes: Vec<u8>) {
+        let _ = decode_log_start([&[0], &bytes[..]].concat().into());
     }
 
     /// The checksum is correct, so that every kind of record is decoded.

@@ -1,8 +1,11 @@
 //! Publishes the metrics of the roles of a node or a client through the crate `metrics`.
+//!
+//! Each publication registers its metrics again, so that they also reach a recorder that was
+//! installed late.
 
 use std::collections::BTreeMap;
 
-use metrics::{Key, Label, Metadata, Recorder};
+use metrics::{Key, Label, Metadata};
 
 use super::duration_histogram::DurationHistogram;
 use super::lock_record::LockCounts;
@@ -13,6 +16,9 @@ const METADATA: Metadata<'static> =
 
 pub(crate) const HELD: &str = "quorate_roles_held";
 pub(crate) const HELD_DESCRIPTION: &str = "roles that this process holds";
+
+/// The name and the description of a metric.
+pub(crate) type MetricDefinition = (&'static str, &'static str);
 
 /// A counter: its name, its description and its value.
 type CounterDefinition = (&'static str, &'static str, fn(&RoleCounts) -> u64);
@@ -99,9 +105,7 @@ impl RoleMetrics {
 
             let published = self.published.entry((record.kind, record.name.clone())).or_default();
             for (name, description, value) in COUNTERS {
-                metrics::describe_counter!(name, description);
-                metrics::counter!(name, labels.clone())
-                    .increment(value(&counts) - value(published));
+                add_to_counter((name, description), &labels, value(&counts) - value(published));
             }
             *published = counts;
         }
@@ -110,26 +114,31 @@ impl RoleMetrics {
 
 fn publish_locks(counts: &LockCounts, labels: &[Label]) {
     let LockCounts { grants, timeouts, losses, waits, holds } = counts;
-    for ((name, description), increase) in LOCK_COUNTERS.into_iter().zip([grants, timeouts, losses])
-    {
-        metrics::describe_counter!(name, description);
-        metrics::counter!(name, labels.to_vec()).increment(*increase);
+    for (definition, increase) in LOCK_COUNTERS.into_iter().zip([grants, timeouts, losses]) {
+        add_to_counter(definition, labels, *increase);
     }
     for (definition, histogram) in LOCK_HISTOGRAMS.into_iter().zip([waits, holds]) {
-        metrics::with_recorder(|recorder| {
-            publish_histogram(recorder, definition, labels, histogram);
-        });
+        add_to_histogram(definition, labels, histogram);
     }
 }
 
-pub(crate) fn publish_histogram(
-    recorder: &dyn Recorder,
-    (name, description): (&'static str, &'static str),
+pub(crate) fn set_gauge((name, description): MetricDefinition, labels: &[Label], value: f64) {
+    metrics::describe_gauge!(name, description);
+    metrics::gauge!(name, labels.to_vec()).set(value);
+}
+
+pub(crate) fn add_to_counter((name, description): MetricDefinition, labels: &[Label], count: u64) {
+    metrics::describe_counter!(name, description);
+    metrics::counter!(name, labels.to_vec()).increment(count);
+}
+
+pub(crate) fn add_to_histogram(
+    (name, description): MetricDefinition,
     labels: &[Label],
     histogram: &DurationHistogram,
 ) {
-    recorder.describe_histogram(name.into(), None, description.into());
-    let published = recorder.register_histogram(&Key::from_parts(name, labels.to_vec()), &METADATA);
+    metrics::describe_histogram!(name, description);
+    let published = metrics::histogram!(name, labels.to_vec());
     for (duration, count) in histogram.counts() {
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         published.record_many(duration.as_secs_f64(), count);

@@ -12,14 +12,16 @@ mod queues;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use metrics::{Key, Label, Metadata, Recorder};
+use metrics::Label;
 
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::duration_histogram::DurationHistogram;
 use crate::base::ids::ClusterId;
 use crate::base::label_value::label_value;
-use crate::base::role_metrics::{GaugeShares, GaugeValues, RoleMetrics, publish_histogram};
+use crate::base::role_metrics::{
+    GaugeShares, GaugeValues, RoleMetrics, add_to_counter, add_to_histogram, set_gauge,
+};
 use crate::base::status::{RaftRole, Status};
 use crate::base::time::Instant;
 
@@ -142,9 +144,6 @@ const COUNTERS: &[CounterDefinition] = &[
     }),
 ];
 
-const METADATA: Metadata<'static> =
-    Metadata::new(module_path!(), metrics::Level::INFO, Some(module_path!()));
-
 const HAS_CLUSTER: &str = "quorate_has_cluster";
 const HAS_CLUSTER_DESCRIPTION: &str = "0 until the node has bootstrapped or found its cluster";
 const UP: &str = "quorate_up";
@@ -216,18 +215,14 @@ impl<'a> MetricsPublisher<'a> {
         let publish = || {
             // A recorder never forgets a series, so none may have the label of an unknown cluster.
             let has_cluster = input.status.cluster.is_known();
-            metrics::describe_gauge!(HAS_CLUSTER, HAS_CLUSTER_DESCRIPTION);
-            let gauge =
-                metrics::gauge!(HAS_CLUSTER, "member" => label_value(input.status.name.as_bytes()));
-            gauge.set(f64::from(has_cluster));
+            let member = Label::new("member", label_value(input.status.name.as_bytes()));
+            set_gauge((HAS_CLUSTER, HAS_CLUSTER_DESCRIPTION), &[member], has_cluster.into());
             if !has_cluster {
                 return;
             }
-            metrics::with_recorder(|recorder| {
-                self.follow_cluster(recorder, &input.status);
-                self.publish_to(recorder, &input, &histograms);
-                queues::publish(recorder, &self.labels, &queues);
-            });
+            self.follow_cluster(&input.status);
+            self.publish_tables(&input, &histograms);
+            queues::publish(&self.labels, &queues);
             let mut held = GaugeValues::new();
             self.roles.publish(&shared.roles, &self.labels, &mut held);
             self.held_roles.publish(if input.is_running { held } else { GaugeValues::new() });
@@ -245,33 +240,23 @@ impl<'a> MetricsPublisher<'a> {
     ///
     /// This also resets the liveness, leader and alarm gauges that carry the old labels to 0.
     /// Otherwise those gauges would show a running node forever.
-    fn follow_cluster(&mut self, recorder: &dyn Recorder, status: &Status) {
+    fn follow_cluster(&mut self, status: &Status) {
         let current = labels(status.cluster, &status.name);
         let former = std::mem::replace(&mut self.labels, current);
         if !former.is_empty() && former != self.labels {
             for name in [UP, IS_LEADER, HAS_LEADER] {
-                recorder.register_gauge(&Key::from_parts(name, former.clone()), &METADATA).set(0.0);
+                metrics::gauge!(name, former.clone()).set(0.0);
             }
-            publish_alarms(recorder, &former, &[]);
+            publish_alarms(&former, &[]);
         }
     }
 
-    /// Publishes all metrics to a recorder.
-    ///
-    /// This registers each metric on every call, so that the metrics also reach a recorder that was
-    /// installed late.
-    fn publish_to(
-        &mut self,
-        recorder: &dyn Recorder,
-        input: &MetricsInput,
-        histograms: &[DurationHistogram; 2],
-    ) {
+    /// Publishes the alarms, and the metrics of the tables above.
+    fn publish_tables(&mut self, input: &MetricsInput, histograms: &[DurationHistogram; 2]) {
         for (name, description, value) in GAUGES {
-            recorder.describe_gauge((*name).into(), None, (*description).into());
-            let key = Key::from_parts(*name, self.labels.clone());
-            recorder.register_gauge(&key, &METADATA).set(to_f64(value(input)));
+            set_gauge((name, description), &self.labels, to_f64(value(input)));
         }
-        publish_alarms(recorder, &self.labels, &input.alarms);
+        publish_alarms(&self.labels, &input.alarms);
 
         for ((name, reason, description, value), published) in
             COUNTERS.iter().zip(&mut self.published)
@@ -279,17 +264,13 @@ impl<'a> MetricsPublisher<'a> {
             let mut labels = self.labels.clone();
             labels.extend(reason.map(|reason| Label::new("reason", reason)));
             let description = reason.map_or(*description, |_| "dropped envelopes, by reason");
-            recorder.describe_counter((*name).into(), None, description.into());
             let value = value(input);
-            let increase = value.saturating_sub(*published);
-            recorder
-                .register_counter(&Key::from_parts(*name, labels), &METADATA)
-                .increment(increase);
+            add_to_counter((name, description), &labels, value.saturating_sub(*published));
             *published = value;
         }
 
         for (definition, histogram) in HISTOGRAMS.into_iter().zip(histograms) {
-            publish_histogram(recorder, definition, &self.labels, histogram);
+            add_to_histogram(definition, &self.labels, histogram);
         }
     }
 }
@@ -301,14 +282,11 @@ impl Drop for MetricsPublisher<'_> {
 }
 
 /// Publishes a gauge for every kind of alarm, so that a cleared alarm returns to 0.
-fn publish_alarms(recorder: &dyn Recorder, labels: &[Label], alarms: &[Alarm]) {
-    recorder.describe_gauge(ALARM.into(), None, ALARM_DESCRIPTION.into());
+fn publish_alarms(labels: &[Label], alarms: &[Alarm]) {
     for kind in AlarmKind::ALL {
         let labels = [labels, &[Label::new("kind", kind.name())]].concat();
         let is_raised = alarms.iter().any(|alarm| alarm.kind == *kind);
-        recorder
-            .register_gauge(&Key::from_parts(ALARM, labels), &METADATA)
-            .set(f64::from(is_raised));
+        set_gauge((ALARM, ALARM_DESCRIPTION), &labels, is_raised.into());
     }
 }
 

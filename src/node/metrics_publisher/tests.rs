@@ -5,7 +5,7 @@ mod recorder;
 
 use std::sync::Arc;
 
-use metrics::{Counter, Gauge, Histogram, KeyName, SharedString, Unit};
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
 use self::recorder::TextRecorder;
 use super::*;

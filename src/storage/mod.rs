@@ -655,6 +655,11 @@ pub fn unless_exhausted<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
+/// Parses a number in the name of a file. It has exactly 16 lowercase hexadecimal digits.
+fn parse_hex(digits: &str) -> Option<u64> {
+    u64::from_str_radix(digits, 16).ok().filter(|number| format!("{number:016x}") == digits)
+}
+
 /// Returns the error for a corrupt file.
 fn corrupt_error(path: &Path, offset: u64, cause: impl Display) -> Error {
     let place = stopped::CorruptBytes { path: path.to_owned(), offset, cause: cause.to_string() };

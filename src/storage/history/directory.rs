@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::super::{DirFormat, corrupt_error, io_context, io_error, list};
+use super::super::{DirFormat, corrupt_error, io_context, io_error, list, parse_hex};
 use super::file::span_len;
 use super::format::intact_frame;
 use crate::base::vec_map::{VecMap, VecSet};
@@ -220,6 +220,5 @@ impl FileClaim {
 
 /// Returns the id in the name of a history file, or `None` for any other name.
 pub(in crate::storage) fn parse_name(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(".history")?;
-    u64::from_str_radix(digits, 16).ok().filter(|id| format!("{id:016x}") == digits)
+    parse_hex(name.strip_suffix(".history")?)
 }

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{HistoryStore, StateReceiver, corrupt_error, io_context, io_error, list};
+use super::{HistoryStore, StateReceiver, corrupt_error, io_context, io_error, list, parse_hex};
 use crate::base::entry::{LogPosition, Section, SnapshotMetadata};
 use crate::base::escaped::Escaped;
 use crate::base::format::Format;
@@ -517,11 +517,7 @@ pub fn read(vfs: &dyn Vfs, path: &Path) -> Result<(SnapshotHeader, SnapshotReade
 /// Returns the index and term in the name of a snapshot, or `None` for any other name.
 pub(super) fn parse_name(name: &str) -> Option<LogPosition> {
     let (index, term) = name.strip_suffix(".snapshot")?.split_once('-')?;
-    let hex = |digits: &str| {
-        let value = u64::from_str_radix(digits, 16).ok()?;
-        (format!("{value:016x}") == digits).then_some(value)
-    };
-    Some(LogPosition { index: Index::new(hex(index)?), term: Term::new(hex(term)?) })
+    Some(LogPosition { index: Index::new(parse_hex(index)?), term: Term::new(parse_hex(term)?) })
 }
 
 #[cfg(test)]

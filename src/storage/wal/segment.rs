@@ -22,7 +22,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::super::file_header::{self, Magic};
 use super::super::sector::{self, SECTOR_BYTES, Sector, SectorOwner, SectorWriter};
-use super::super::{Identity, corrupt_error, io_context, io_error};
+use super::super::{Identity, corrupt_error, io_context, io_error, parse_hex};
 use super::{WalConfig, WalState, record};
 use crate::base::codec::{ByteReader, Malformed, checksum};
 use crate::base::entry::{Entry, LogPosition};
@@ -175,9 +175,7 @@ pub(super) fn file_name(sequence: u64) -> String {
 
 /// Returns the sequence in the name of a segment file, or `None` for any other name.
 pub(in crate::storage) fn parse_name(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(".wal").filter(|digits| digits.len() == 16)?;
-    let sequence = u64::from_str_radix(digits, 16).ok()?;
-    (file_name(sequence) == name).then_some(sequence)
+    parse_hex(name.strip_suffix(".wal")?)
 }
 
 /// A released segment file that a new segment can reuse.

@@ -19,8 +19,9 @@
 //! - A failed write has the outcome [`NotApplied`](crate::WriteOutcome::NotApplied) only if that is
 //!   certain: the request was rejected before it was submitted, or the node reported that it was
 //!   not applied. If the node shuts down without a response, the outcome is unknown.
-//! - Dropping a future leaves the outcome of its write open. A put or a transaction that still
-//!   waits in the write queue is discarded. Any other write may still be applied, at most once.
+//! - Dropping a future leaves the outcome of its write open. A put, a deletion, an enqueue or a
+//!   transaction that still waits at the gate is discarded. Any other write may still be applied,
+//!   at most once.
 //! - No builder reads, changes or returns a key that its scope has not translated (`scope.rs`).
 //! - This module has no threads or timers of its own. It works with every
 //!   [`Backend`](crate::requests::Backend). Only `direct_reads.rs` asks whether the backend is a

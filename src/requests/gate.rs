@@ -22,13 +22,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::flow::Flow;
+use self::flow::WriteFlow;
 use super::{Deadlines, PendingRequest, Request, RequestLoad, Response, WriteRequest};
 use crate::base::send_window::SendWindow;
 use crate::base::time::Instant;
 use crate::base::vec_map::VecMap;
 use crate::error::Error;
-use crate::state_machine::{SMALL_WRITE_BYTES, STEP_COST};
+use crate::state_machine::{EncodedCommand, SMALL_WRITE_BYTES, STEP_COST};
 
 /// Renewals up to this size bypass the gate. It is enough to renew the maximum number of leases.
 const MAX_RENEWAL_BYTES: usize = 256 << 10;
@@ -42,7 +42,7 @@ const MIN_FLOWS: usize = 64;
 /// Writes of different classes do not wait for each other in a flow, so they can pass each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteClass {
-    /// A small release or ack.
+    /// A short write for a lease, a lock or a job that adds no data, such as a release or an ack.
     Urgent,
     #[default]
     Small,
@@ -59,7 +59,7 @@ impl WriteClass {
 
 /// What the gate knows about a write. The default is for a request that bypasses the gate.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Ticket {
+pub struct WriteTicket {
     /// The work that the write causes, in bytes.
     pub cost: usize,
     pub class: WriteClass,
@@ -67,13 +67,16 @@ pub struct Ticket {
     was_oldest: bool,
 }
 
-impl Ticket {
+impl WriteTicket {
     pub fn new(request: &Request, cost: usize) -> Self {
         let class = match request.command() {
             _ if cost >= STEP_COST => WriteClass::Large,
-            Some(command) if command.is_small_release() => WriteClass::Urgent,
+            Some(command) if command.is_cleanup && command.properties.changes_hold => {
+                WriteClass::Urgent
+            }
+            // The other writes of a client open a session, or compact.
+            None => WriteClass::Urgent,
             _ if cost <= SMALL_WRITE_BYTES => WriteClass::Small,
-            Some(command) if command.is_small_claim() => WriteClass::Small,
             _ => WriteClass::Medium,
         };
         Self { cost, class, was_oldest: false }
@@ -89,7 +92,8 @@ struct FlowId {
 
 impl FlowId {
     fn of(write: &PendingRequest) -> Self {
-        let is_holder = write.response.holder.is_some();
+        let is_holder = write.response.holder.is_some()
+            || write.request.command().is_some_and(EncodedCommand::is_small_release);
         Self { share: write.share.clone(), is_holder, class: write.ticket.class }
     }
 }
@@ -107,7 +111,7 @@ struct FlowTurn {
 ///
 /// Several methods take `is_open`, with which the backend can stop a class.
 pub struct Gate {
-    flows: VecMap<FlowId, Flow>,
+    flows: VecMap<FlowId, WriteFlow>,
     /// Has one entry for each flow with writes.
     turns: BTreeMap<FlowTurn, FlowId>,
     last_number: u64,
@@ -222,14 +226,14 @@ impl Gate {
     }
 
     /// Counts a write as in flight, until [`on_response`](Self::on_response).
-    pub fn start(&mut self, Ticket { cost, class, .. }: Ticket) {
+    pub fn start(&mut self, WriteTicket { cost, class, .. }: WriteTicket) {
         self.window.on_sent(cost);
         self.in_flight[class as usize] += cost;
     }
 
     /// Records the response to a request that was started, or that has bypassed the gate.
     pub fn on_response(&mut self, request: &PendingRequest, response: &Response) {
-        let Ticket { cost, class, was_oldest } = request.ticket;
+        let WriteTicket { cost, class, was_oldest } = request.ticket;
         let is_dropped = request.response.is_closed();
         if was_oldest && let Some(flow) = self.flows.get_mut(&FlowId::of(request)) {
             flow.record_oldest(is_dropped);
@@ -254,7 +258,7 @@ impl Gate {
             return Vec::new();
         }
         let expired = self.remove_where(|write| write.deadline() <= now);
-        for write in self.flows.values().flat_map(Flow::iter) {
+        for write in self.flows.values().flat_map(WriteFlow::iter) {
             self.deadlines.add(write.deadline());
         }
         expired
@@ -304,7 +308,7 @@ impl Gate {
 
     /// Returns the waiting writes of the flow to which `write` belongs.
     pub fn waiting_with(&self, write: &PendingRequest) -> RequestLoad {
-        self.flows.get(&FlowId::of(write)).map_or_default(Flow::load)
+        self.flows.get(&FlowId::of(write)).map_or_default(WriteFlow::load)
     }
 
     /// Returns all waiting writes.

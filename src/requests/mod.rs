@@ -62,7 +62,7 @@ pub use self::backend::{
     shutdown_error, stopping_error,
 };
 pub use self::caller_state::CallerState;
-pub use self::gate::{Gate, MIN_WINDOW_COST, Ticket, WriteClass};
+pub use self::gate::{Gate, MIN_WINDOW_COST, WriteClass, WriteTicket};
 pub use self::holder_reserve::{
     HolderId, HolderReserve, RESERVE_DIVISOR, RequestLoad, ReserveSlot,
 };

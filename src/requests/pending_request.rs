@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Request, ResponseSender, StageMark, Submission, Ticket, WaitRequest, wait};
+use super::{Request, ResponseSender, StageMark, Submission, WaitRequest, WriteTicket, wait};
 use crate::base::time::Instant;
 
 /// A request that has no response yet.
@@ -19,7 +19,7 @@ pub struct PendingRequest {
     pub bytes: usize,
     /// The name under which the gate groups this caller's writes, such as a client's name.
     pub share: Option<Bytes>,
-    pub ticket: Ticket,
+    pub ticket: WriteTicket,
     /// Whether a member has made the write wait for a snapshot.
     pub was_held: bool,
     /// When a member passed the request to its core. `None` while it is still queued.
@@ -36,7 +36,7 @@ impl PendingRequest {
             timeout,
             received_at,
             share,
-            ticket: Ticket::default(),
+            ticket: WriteTicket::default(),
             was_held: false,
             admitted: None,
         }

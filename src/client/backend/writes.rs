@@ -27,8 +27,8 @@ use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
 use crate::error::{Error, ErrorKind, WriteOutcome};
 use crate::requests::{
     AgentContext, Gate, LeaseAgent, LeaseWrite, MIN_WINDOW_COST, PendingRequest, PendingWrite,
-    PendingWrites, Request, RequestId, Response, ResponseValue, Submission, Ticket, WriteClass,
-    WriteOwner, WriteRequest, must_repeat_cleanup, write,
+    PendingWrites, Request, RequestId, Response, ResponseValue, Submission, WriteClass, WriteOwner,
+    WriteRequest, WriteTicket, must_repeat_cleanup, write,
 };
 use crate::state_machine::{
     CommandResponse, QueueBusy, Rejection, Turn, client_window, header_origin, without_header,
@@ -80,7 +80,7 @@ impl ClientWrites {
         if Gate::is_bypassed_by(&write.request) {
             return self.start(cx, write);
         }
-        write.ticket = Ticket::new(&write.request, write.bytes);
+        write.ticket = WriteTicket::new(&write.request, write.bytes);
         write.ticket.cost = write.bytes.min(MAX_WRITE_COST);
         self.gate.advance(cx.now, cx.limits.election_timeout);
         let class = write.ticket.class;

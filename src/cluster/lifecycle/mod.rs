@@ -535,7 +535,7 @@ impl Core {
     }
 
     /// Returns whether writes wait for room on the disks.
-    pub fn awaits_disk_room(&self) -> bool {
+    fn awaits_disk_room(&self) -> bool {
         self.serving.disk.room_without_wait() < DiskRoom::Data
     }
 

@@ -7,6 +7,7 @@
 //!
 //! A round is a large command of any member, or a window of a flood if a small write is applied
 //! beside it. A *flood* is a backlog of medium writes that together cost as much as a large one.
+//! Only the class of the round pauses, or large commands would leave no time for a flood.
 
 use std::time::Duration;
 
@@ -32,14 +33,14 @@ pub(super) struct FloodPause {
     small_write_at: Instant,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default)]
 enum FloodPhase {
     #[default]
     Sending,
-    /// The member waits for the end of the round.
-    Draining { has_large: bool },
-    /// The member waits for `length`, or until no small write was applied for `max_idle`.
-    Paused { length: Duration, max_idle: Duration },
+    /// The writes of a class wait for the end of their round.
+    Draining(WriteClass),
+    /// The writes of a class wait for up to this long.
+    Paused(WriteClass, Duration),
 }
 
 /// The state of a member at the end of an iteration.
@@ -53,13 +54,13 @@ struct FloodState {
 
 impl FloodPause {
     pub(super) fn is_open(&self, class: WriteClass) -> bool {
-        let is_sending = self.phase == FloodPhase::Sending;
-        match class {
-            WriteClass::Urgent | WriteClass::Small => true,
-            WriteClass::Medium => is_sending || !self.is_flooded,
-            WriteClass::Large => is_sending,
-            WriteClass::Held => false,
-        }
+        let is_stopped = match self.phase {
+            FloodPhase::Sending => false,
+            FloodPhase::Draining(stopped) | FloodPhase::Paused(stopped, _) => {
+                stopped == class && (class == WriteClass::Large || self.is_flooded)
+            }
+        };
+        !is_stopped && class != WriteClass::Held
     }
 
     pub(super) fn observe(&mut self, now: Instant, gate: &Gate, machine: &StateMachine) {
@@ -83,19 +84,16 @@ impl FloodPause {
         }
         self.is_flooded = state.is_flooded;
         self.phase = match self.phase {
-            FloodPhase::Draining { ref mut has_large } => {
-                *has_large |= state.has_large_in_flight;
-                if state.has_large_in_flight || (state.is_flooded && state.has_medium_in_flight) {
-                    return;
-                }
-                let length = now.since(self.since).min(MAX_PAUSE);
-                // A large command postpones small writes, which then need time to arrive again.
-                let max_idle = if *has_large { length } else { length / IDLE_DIVISOR };
-                FloodPhase::Paused { length, max_idle }
-            }
-            _ if state.has_large_in_flight => FloodPhase::Draining { has_large: true },
+            FloodPhase::Draining(WriteClass::Large) if state.has_large_in_flight => return,
+            _ if state.has_large_in_flight => FloodPhase::Draining(WriteClass::Large),
             FloodPhase::Sending if state.is_flooded && has_small_write => {
-                FloodPhase::Draining { has_large: false }
+                FloodPhase::Draining(WriteClass::Medium)
+            }
+            FloodPhase::Draining(class)
+                if class == WriteClass::Large
+                    || !(state.is_flooded && state.has_medium_in_flight) =>
+            {
+                FloodPhase::Paused(class, now.since(self.since).min(MAX_PAUSE))
             }
             _ => return,
         };
@@ -111,7 +109,9 @@ impl FloodPause {
 
     /// Returns when the pause ends unless a small write extends it, or `None` outside a pause.
     pub(super) fn ends_at(&self) -> Option<Instant> {
-        let FloodPhase::Paused { length, max_idle } = self.phase else { return None };
+        let FloodPhase::Paused(class, length) = self.phase else { return None };
+        // A large command postpones small writes, which then need time to arrive again.
+        let max_idle = if class == WriteClass::Large { length } else { length / IDLE_DIVISOR };
         Some(self.small_write_at.max(self.since).after(max_idle).min(self.since.after(length)))
     }
 }
@@ -175,11 +175,11 @@ mod tests {
         }
     }
 
-    /// SEL-22: The medium writes are no flood, so they neither pause nor lengthen the round.
+    /// SEL-22: A flood neither pauses with a large command nor lengthens its round.
     #[test]
     fn a_large_command_has_its_whole_pause_of_up_to_three_seconds() {
         for (took, end) in [(80, 160), (10_000, 13_000)] {
-            let medium = FloodState { has_medium_in_flight: true, ..FloodState::default() };
+            let medium = flood(0);
             let mut pause = FloodPause::default();
             pause.update(at(0), FloodState { has_large_in_flight: true, ..medium });
             pause.update(at(took), medium);

@@ -18,7 +18,7 @@ use crate::cluster::lifecycle::Core;
 use crate::cluster::replication::LaggingSnapshot;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{
-    Gate, Limits, PendingRequest, RequestLoad, Ticket, WaitStage, WriteClass, quota,
+    Gate, Limits, PendingRequest, RequestLoad, WaitStage, WriteClass, WriteTicket, quota,
 };
 use crate::state_machine::{SMALL_WRITE_BYTES, STEP_COST, StateMachine};
 
@@ -34,8 +34,9 @@ pub(super) struct WriteQueue {
     pause: FloodPause,
     lagging: Option<LaggingSnapshot>,
     /// How much of the reserve of `lagging` the small writes have used, in all and by share.
+    /// The flag marks the holders of a share.
     used_reserve: u64,
-    reserve_by_share: VecMap<Option<Bytes>, u64>,
+    reserve_by_share: VecMap<(Option<Bytes>, bool), u64>,
     /// The number of writes that have ever expired here.
     pub(super) expired: u64,
 }
@@ -89,22 +90,22 @@ impl WriteQueue {
     fn classify(&mut self, write: &mut PendingRequest, machine: &StateMachine) {
         write.ticket = estimate(write, machine);
         let Some(LaggingSnapshot { reserve_bytes, .. }) = self.lagging else { return };
-        let Ticket { cost, class, .. } = write.ticket;
-        let is_cleanup = write.request.command().is_some_and(|command| command.is_cleanup);
-        if is_cleanup || class == WriteClass::Urgent {
+        let WriteTicket { cost, class, .. } = write.ticket;
+        if write.request.command().is_some_and(|command| command.is_cleanup) {
             // Without a reserve, the writes in flight wait for the disks too, and fill the window.
-            if reserve_bytes == 0 && class == WriteClass::Small {
+            if reserve_bytes == 0 && class != WriteClass::Large {
                 write.ticket.class = WriteClass::Urgent;
             }
             return;
         }
-        // The margin is for the key and the fence of a small value.
-        let is_small = cost <= SMALL_WRITE_BYTES + SMALL_WRITE_BYTES / 2;
+        // The margin is for the key of a small value, and for a fence or an ack.
+        let is_small = cost <= 2 * SMALL_WRITE_BYTES;
         // A share gets half of what the others have left, so an import cannot use it all.
-        let own = self.reserve_by_share.get(&write.share).unwrap_or(&0);
+        let share = (write.share.clone(), write.response.holder.is_some());
+        let own = self.reserve_by_share.get(&share).unwrap_or(&0);
         if is_small && self.used_reserve + own < reserve_bytes {
             self.used_reserve += cost as u64;
-            *self.reserve_by_share.get_or_default(write.share.clone()) += cost as u64;
+            *self.reserve_by_share.get_or_default(share) += cost as u64;
         } else {
             write.ticket.class = WriteClass::Held;
             write.was_held = true;
@@ -204,9 +205,9 @@ impl WriteQueue {
 }
 
 /// Returns the ticket for the work that `write` would cause on every member if it were applied now.
-fn estimate(write: &PendingRequest, machine: &StateMachine) -> Ticket {
+fn estimate(write: &PendingRequest, machine: &StateMachine) -> WriteTicket {
     let work = write.request.command().map_or(0, |command| command.workload.cost(machine));
-    Ticket::new(&write.request, work.saturating_add(write.bytes))
+    WriteTicket::new(&write.request, work.saturating_add(write.bytes))
 }
 
 fn expiry_error(write: &PendingRequest, core: &Core) -> Error {

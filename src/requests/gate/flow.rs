@@ -12,7 +12,7 @@ use crate::requests::{PendingRequest, RequestLoad};
 use crate::state_machine::CommandPurpose;
 
 #[derive(Default)]
-pub(super) struct Flow {
+pub(super) struct WriteFlow {
     /// The virtual end time of the last write that has left: its start time plus its cost.
     pub(super) end: u64,
     writes: VecDeque<PendingRequest>,
@@ -23,7 +23,7 @@ pub(super) struct Flow {
     recent_drops: u8,
 }
 
-impl Flow {
+impl WriteFlow {
     pub(super) fn push(&mut self, write: PendingRequest) {
         if self.is_empty() {
             self.newest_turns = 0;

@@ -45,7 +45,7 @@ impl Writes {
     fn new_write(&mut self, number: usize, command: EncodedCommand, cost: usize) -> PendingRequest {
         let (submission, receiver) = Submission::new(command, Duration::MAX);
         self.callers.push((number, receiver));
-        let ticket = Ticket::new(&submission.request, cost);
+        let ticket = WriteTicket::new(&submission.request, cost);
         PendingRequest {
             bytes: number,
             ticket,

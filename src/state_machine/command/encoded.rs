@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use super::codec::decode_unstamped;
 use super::{Command, CommandProperties, CommandPurpose};
 use crate::base::codec::Malformed;
-use crate::state_machine::cost::{SMALL_WRITE_BYTES, Workload};
+use crate::state_machine::cost::Workload;
 use crate::state_machine::queue::SMALL_CLAIM_BYTES;
 use crate::state_machine::restriction::Restriction;
 
@@ -66,11 +66,6 @@ impl EncodedCommand {
     pub fn is_small_release(&self) -> bool {
         self.properties.purpose == CommandPurpose::Release
             && self.payload.len() <= SMALL_CLAIM_BYTES
-    }
-
-    /// Returns whether the command is small, and claims jobs. It then stands for many small writes.
-    pub fn is_small_claim(&self) -> bool {
-        self.workload.claimed_queue().is_some() && self.payload.len() <= SMALL_WRITE_BYTES
     }
 
     /// Moves the command out, and leaves its properties with an empty payload.

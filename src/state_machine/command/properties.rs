@@ -2,6 +2,7 @@
 
 use super::Command;
 use crate::base::format::Format;
+use crate::state_machine::queue::JobChange;
 use crate::state_machine::txn::{ExtendedPutCommand, OpCommand};
 
 /// The facts about a command that do not depend on the state.
@@ -13,6 +14,8 @@ pub struct CommandProperties {
     pub purpose: CommandPurpose,
     /// Whether the command can enqueue a job, and so must not pass an earlier such command.
     pub may_enqueue: bool,
+    /// Whether the command can begin, extend or end the hold of a lease, a lock or a job.
+    pub changes_hold: bool,
     pub(in crate::state_machine) clock: ClockUse,
     /// Whether the command can change the keys or the history, and so must wait for an unfinished
     /// command. Attributes count too, because an unfinished transaction may have compared them.
@@ -68,6 +71,7 @@ impl Command {
             sender,
             purpose: CommandPurpose::Other,
             may_enqueue: false,
+            changes_hold: false,
             clock: ClockUse::None,
             changes_store: false,
             returns_data: false,
@@ -95,11 +99,14 @@ impl Command {
                     } else {
                         CommandPurpose::Update
                     };
+                let enters =
+                    matches!(txn.success.first(), Some(OpCommand::Put(put)) if !put.is_data());
                 let changes_jobs = txn.changes_jobs();
                 CommandProperties {
                     format: txn.format(),
                     purpose,
                     may_enqueue: changes_jobs,
+                    changes_hold: enters || purpose == CommandPurpose::Release,
                     clock: if changes_jobs { ClockUse::SetsDeadline } else { ClockUse::None },
                     returns_data: !txn.success.iter().chain(&txn.failure).all(OpCommand::is_plain),
                     ..change
@@ -108,6 +115,7 @@ impl Command {
             Self::Job(job) => CommandProperties {
                 format: job.format(),
                 may_enqueue: job.new_job().is_some(),
+                changes_hold: job.ends_claim() || matches!(job.change, JobChange::Extend { .. }),
                 purpose: match job.new_job() {
                     Some(_) => CommandPurpose::Update,
                     None if job.ends_claim() => CommandPurpose::Release,
@@ -118,20 +126,26 @@ impl Command {
             },
             Self::Claim(claim) => CommandProperties {
                 format: claim.format(),
-                purpose: match claim.acks[..] {
-                    [] => CommandPurpose::Other,
+                // Offers count too, because the commands of a worker must keep their order.
+                purpose: match (&claim.acks[..], &claim.offer) {
+                    ([], None) => CommandPurpose::Other,
                     _ => CommandPurpose::Release,
                 },
+                changes_hold: true,
                 clock: ClockUse::SetsDeadline,
                 returns_data: true,
                 uses_client_window: !claim.is_standing,
                 ..change
             },
             Self::Compact { .. } | Self::SetAttributes(_) => change,
-            Self::Revoke { .. } => CommandProperties { purpose: CommandPurpose::Release, ..change },
-            Self::Grant { .. } => {
-                CommandProperties { clock: ClockUse::StartsTtl, ..basic(AllowedSender::Any) }
+            Self::Revoke { .. } => {
+                CommandProperties { purpose: CommandPurpose::Release, changes_hold: true, ..change }
             }
+            Self::Grant { .. } => CommandProperties {
+                clock: ClockUse::StartsTtl,
+                changes_hold: true,
+                ..basic(AllowedSender::Any)
+            },
             Self::Renew { .. } => CommandProperties {
                 purpose: CommandPurpose::Renewal,
                 clock: ClockUse::StartsTtl,

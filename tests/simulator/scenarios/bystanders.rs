@@ -372,29 +372,37 @@ fn writes_wait_for_full_disks_only_at_first_and_locks_pass_them() {
     neighborhood.finish();
 }
 
-/// DUR-36: The shortage begins while the puts of a follower fill its window.
+/// DUR-36: The shortage begins while small and medium jobs fill the window of their caller.
 #[test]
 fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
-    let small = |config: Config| config.segment_bytes(1 << 20).max_request_bytes(16 << 10);
-    let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
-    let cluster = &neighborhood.cluster;
-    let own = (cluster.position(&cluster.leader().unwrap()).unwrap() + 1) % 3;
-    let store = neighborhood.members().remove(own);
-    for position in (0..3).filter(|position| *position != own) {
-        let disk = cluster.shared.world.lock().machines[position].disk.clone();
-        disk.set_capacity(Some(disk.used() + (5 << 20)));
-    }
-    let queue = store.queue("flood");
-    let flood = move || queue.enqueue(vec![7; 2_000]);
-    neighborhood.repeat(100, SECOND / 50, flood, |error| error.kind() == ErrorKind::NoSpace);
+    let cases = [(Caller::Member, 2_000), (Caller::Member, 15_000), (Caller::Client, 2_000)];
+    for (caller, bytes) in cases {
+        let small = |config: Config| config.segment_bytes(1 << 20).max_request_bytes(16 << 10);
+        let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
+        let cluster = &neighborhood.cluster;
+        let own = (cluster.position(&cluster.leader().unwrap()).unwrap() + 1) % 3;
+        let member = neighborhood.members().remove(own);
+        let store = match caller {
+            Caller::Member => member.clone(),
+            Caller::Client => connect_to(cluster, "client", &cluster.names()[own]),
+        };
+        for position in (0..3).filter(|position| *position != own) {
+            let disk = cluster.shared.world.lock().machines[position].disk.clone();
+            disk.set_capacity(Some(disk.used() + (5 << 20)));
+        }
+        let queue = store.queue("flood");
+        let flood = move || queue.enqueue(vec![7; bytes]);
+        neighborhood.repeat(100, SECOND / 50, flood, |error| error.kind() == ErrorKind::NoSpace);
 
-    for _ in 0..20 {
-        let guard = store.lock("l").acquire().timeout(SECOND / 2).wait().unwrap();
-        guard.release().timeout(SECOND / 2).wait().unwrap();
-        neighborhood.run(SECOND / 5);
+        for _ in 0..20 {
+            let guard = store.lock("l").acquire().timeout(SECOND / 2).wait().unwrap();
+            guard.release().timeout(SECOND / 2).wait().unwrap();
+            member.delete(KeyRange::prefix("old/")).timeout(SECOND / 2).wait().unwrap();
+            neighborhood.run(SECOND / 5);
+        }
+        assert_eq!(store.put("key", "").wait().unwrap_err().kind(), ErrorKind::NoSpace);
+        neighborhood.finish();
     }
-    assert_eq!(store.put("key", "").wait().unwrap_err().kind(), ErrorKind::NoSpace);
-    neighborhood.finish();
 }
 
 // The free space of a member that takes all writes, only cleanup, or no entries.

@@ -140,3 +140,19 @@ fn small_writes_and_a_flood_both_make_progress() {
         );
     }
 }
+
+/// SEL-22: The scans take half of the time, and the links carry 200 puts a second.
+#[test]
+fn a_flood_uses_the_pauses_between_large_commands() {
+    let scenario = in_zones(builder(7));
+    let store = scenario.store(&scenario.others[0]);
+    let has_ended = Arc::default();
+    let scans = Flood::Scans.start(&scenario, store.clone(), &has_ended);
+    let flood = Flood::Puts { callers: 100, bytes: 100_000, megabytes: 20 };
+    let puts = flood.start(&scenario, store, &has_ended);
+    scenario.run(DURATION / 4);
+    has_ended.store(true, Ordering::Relaxed);
+    let [scans, puts] = [scans, puts].map(|successes| successes.load(Ordering::Relaxed));
+    println!("{scans} scans and {puts} puts");
+    assert!(scans >= 2 && puts >= 80, "{scans} scans and {puts} puts");
+}

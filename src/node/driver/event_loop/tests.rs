@@ -25,7 +25,8 @@ use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
 use crate::mvcc::watch::{CursorOutput, EventCursor, Notifier, WatchSpec};
 use crate::node::driver::mailbox::MailboxLimits;
-use crate::requests::{Request, Submission, read, wait, write};
+use crate::requests::{HolderId, Request, Submission, read, wait, write};
+use crate::state_machine::queue::{ClaimRef, JobChange, JobCommand};
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{
     Command, CommandResponse, EncodedCommand, Genesis, KEYS_PER_CHANGE, MAX_CHANGES, Member,
@@ -235,11 +236,14 @@ fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_cleanup_and_a_reserve_
     let large = member.start(&Command::Put(PutCommand::new("l".into(), vec![0; 9_000].into())));
     let reserved = member.start(&put);
     let waiting = member.start(&put);
+    let claim = ClaimRef { id: "1".into(), token: Revision::new(2), lease: LEASE };
+    let change = JobChange::Ack { claim, result: vec![0; 9_000].into() };
+    let long_ack = member.start(&Command::Job(JobCommand { queue: "q".into(), change }));
     let renewed = member.submit(write::KeepAlive { lease: LEASE });
     let compacted = member.start(&Command::Compact { revision: Revision::new(1) });
     member.run_until_idle();
     assert!(renewed.has_message() && compacted.has_message() && reserved.has_message());
-    assert!(!waiting.has_message() && !large.has_message());
+    assert!(!waiting.has_message() && !large.has_message() && !long_ack.has_message());
 
     let failed = SnapshotInput::Failed { received: None, reason: "a test".to_owned() };
     member.mailbox.push_report(failed.into());
@@ -248,6 +252,28 @@ fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_cleanup_and_a_reserve_
         waiting.has_message() && large.has_message(),
         "no snapshot runs for which they could wait"
     );
+}
+
+/// CFG-59: The reserve is 10,000 bytes, and a put takes 3,000 of them.
+#[test]
+fn an_import_leaves_a_part_of_the_reserve_to_the_holders_of_its_share() {
+    let mut member = SingleMember::with_settings(|settings| {
+        settings.snapshot_log_bytes = 1_000;
+        settings.throttle_bytes = 40_000;
+    });
+    let put = |bytes| Command::Put(PutCommand::new("k".into(), vec![0; bytes].into()));
+    member.write(&put(1_500));
+    member.advance_clock(crate::cluster::replication::test_settings().tick);
+    member.run_until_idle();
+    member.write(&put(50_000));
+
+    let import = [(); 3].map(|()| member.start(&put(3_000)));
+    let (mut submission, fenced) = Submission::new(EncodedCommand::new(&put(3_000)), ms(60_000));
+    submission.response.holder = Some(HolderId::Role(Revision::new(2)));
+    member.mailbox.push_request(submission, member.now.get()).unwrap();
+    member.run_until_idle();
+    assert_eq!(import.map(|receiver| receiver.has_message()), [true, true, false]);
+    assert!(fenced.has_message());
 }
 
 /// `WAT-33`: a watcher that requires a leader ends after three election timeouts without one. The

@@ -628,7 +628,7 @@ fn an_overloaded_client_serves_its_holders_and_the_callers_that_still_wait() {
     for (format, least_puts) in [(3, member_puts * 9 / 10), (2, 256 * 3_000 / 230 * 8 / 10)] {
         let (puts, jobs, release) = holders_beside_puts(Host::Client, format, 3_000);
         let text = format!("format {format}: {puts} puts, {jobs} jobs, a release of {release:?}");
-        assert!(puts >= least_puts && jobs >= member_jobs / 2 && release < MS * 500, "{text}");
+        assert!(puts >= least_puts && jobs >= member_jobs * 9 / 10 && release < MS * 500, "{text}");
     }
 }
 

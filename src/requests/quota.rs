@@ -33,7 +33,9 @@ use crate::state_machine::queue::{
     ClaimCommand, JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES, slots_key,
 };
 use crate::state_machine::reserved::protected_prefix;
-use crate::state_machine::{Command, STEP_COST, StateMachine, is_holder_key, keyless_command, txn};
+use crate::state_machine::{
+    Command, EncodedCommand, STEP_COST, StateMachine, is_holder_key, keyless_command, txn,
+};
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
@@ -84,7 +86,7 @@ pub fn check_again(limits: &Limits, machine: &StateMachine, write: &PendingReque
     // If the store is far below its quota, the write fits in any case, so skip decoding it.
     let free = limits.quota_bytes.saturating_sub(mvcc.live_bytes() + mvcc.history_bytes());
     if free <= write.ticket.cost.saturating_add(STEP_COST) as u64
-        && let Some(Ok((command, _))) = write.request.command().map(|command| command.decode())
+        && let Some(Ok((command, _))) = write.request.command().map(EncodedCommand::decode)
     {
         return check(limits, &machine.reader(), &command);
     }

@@ -122,7 +122,7 @@ impl Waits {
                 self.mark_election(key, || entry_priority(key).unwrap_or(0));
             }
             Effect::WaitQueue(EntryChange::Admitted(key)) => {
-                self.mark_due(Topic::Entry(key.clone()))
+                self.mark_due(Topic::Entry(key.clone()));
             }
             Effect::WaitQueue(EntryChange::Left(key)) => {
                 self.mark_election(key, || 0);

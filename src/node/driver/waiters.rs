@@ -85,7 +85,7 @@ impl Waiters {
                     waits.add(Condition::ClaimEnd { lease, after }, response, machine);
                 }
                 ChangeWait::HandOver(wait) => {
-                    waits.add(Condition::HandOver(wait), response, machine)
+                    waits.add(Condition::HandOver(wait), response, machine);
                 }
                 ChangeWait::Job(wait) => self.jobs.add(&wait, response, machine, waits),
                 ChangeWait::KeyTurn(wait::KeyTurn { client, call }) => {

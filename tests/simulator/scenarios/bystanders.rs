@@ -375,8 +375,13 @@ fn writes_wait_for_full_disks_only_at_first_and_locks_pass_them() {
 /// DUR-36: The shortage begins while small and medium jobs fill the window of their caller.
 #[test]
 fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
-    let cases = [(Caller::Member, 2_000), (Caller::Member, 15_000), (Caller::Client, 2_000)];
-    for (caller, bytes) in cases {
+    // A faster flood would fill the dedup window of a client while one of its writes waits.
+    let cases = [
+        (Caller::Member, 2_000, SECOND / 50),
+        (Caller::Member, 6_000, SECOND / 50),
+        (Caller::Client, 2_000, SECOND / 4),
+    ];
+    for (caller, bytes, pause) in cases {
         let small = |config: Config| config.segment_bytes(1 << 20).max_request_bytes(16 << 10);
         let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
         let cluster = &neighborhood.cluster;
@@ -392,9 +397,9 @@ fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
         }
         let queue = store.queue("flood");
         let flood = move || queue.enqueue(vec![7; bytes]);
-        neighborhood.repeat(100, SECOND / 50, flood, |error| error.kind() == ErrorKind::NoSpace);
+        neighborhood.repeat(100, pause, flood, |error| error.kind() == ErrorKind::NoSpace);
 
-        for _ in 0..20 {
+        for _ in 0..30 {
             let guard = store.lock("l").acquire().timeout(SECOND / 2).wait().unwrap();
             guard.release().timeout(SECOND / 2).wait().unwrap();
             member.delete(KeyRange::prefix("old/")).timeout(SECOND / 2).wait().unwrap();

@@ -153,6 +153,5 @@ fn a_flood_uses_the_pauses_between_large_commands() {
     scenario.run(DURATION / 4);
     has_ended.store(true, Ordering::Relaxed);
     let [scans, puts] = [scans, puts].map(|successes| successes.load(Ordering::Relaxed));
-    println!("{scans} scans and {puts} puts");
     assert!(scans >= 2 && puts >= 80, "{scans} scans and {puts} puts");
 }

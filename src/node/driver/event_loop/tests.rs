@@ -238,7 +238,8 @@ fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_cleanup_and_a_reserve_
     let waiting = member.start(&put);
     let claim = ClaimRef { id: "1".into(), token: Revision::new(2), lease: LEASE };
     let change = JobChange::Ack { claim, result: vec![0; 9_000].into() };
-    let long_ack = member.start(&Command::Job(JobCommand { queue: "q".into(), change }));
+    let queue = crate::state_machine::reserved::ReservedKind::Queue.directory(b"q").unwrap();
+    let long_ack = member.start(&Command::Job(JobCommand { queue, change }));
     let renewed = member.submit(write::KeepAlive { lease: LEASE });
     let compacted = member.start(&Command::Compact { revision: Revision::new(1) });
     member.run_until_idle();

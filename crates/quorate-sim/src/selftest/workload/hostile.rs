@@ -150,7 +150,7 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
             Command::Claim(ClaimCommand { lease, acks, max_jobs: 0, ..claim })
         }
         11 => Command::Claim(standing),
-        12 => return lookup(id, wait::HandOver { queue, lease, after: Default::default() }),
+        12 => return lookup(id, wait::HandOver { queue, lease, after: Revision::default() }),
         _ => Command::Tick { advance: 1_000_000 },
     };
     write(own, id, command)

@@ -4,7 +4,11 @@
 //! the first release. The arguments are `member` or `client`, the build, and a unique name of the
 //! process. Each call that succeeds adds a line to the file `events`, which all processes share.
 //! Any call that fails ends the process with an error.
-#![allow(clippy::disallowed_methods, reason = "a program, which uses its arguments and a file")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a program, which uses its arguments and a file"
+)]
 
 use std::fs::File;
 use std::io::Write;

@@ -165,8 +165,9 @@ impl Mailbox {
 
     /// Fails if `request` would exceed a limit, while `pending` others have no response.
     ///
-    /// Renewals and releases have a reserve above the limit on the number, and small requests have
-    /// one above the limit on the size. The reserve of holders takes nothing from either.
+    /// Renewals, releases and acks have a reserve above the limit on the number, or a burst would
+    /// cost locks and jobs. Small requests have one above the limit on the size, or large values
+    /// would shut them out. The reserve of holders takes nothing from either.
     fn check_room(&self, request: &Request, pending: usize) -> Result<()> {
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
         let has_reserve = || {

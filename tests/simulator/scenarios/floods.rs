@@ -117,8 +117,8 @@ impl Flood {
 }
 
 /// SEL-21 to SEL-23. The numbers are the fewest small writes for each of [`NEIGHBORS`], and the
-/// fewest writes of the flood. Without the pause, 1 to 4 % of the small writes beside values of
-/// 100 KB and more would succeed.
+/// fewest writes of the flood. Without the pause, a member would complete 25 times fewer small
+/// writes beside its values of 100 KB and more.
 #[test]
 fn small_writes_and_a_flood_both_make_progress() {
     let puts = |callers, bytes, megabytes| Flood::Puts { callers, bytes, megabytes };

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::flow::WriteFlow;
+use self::flow::{WriteFlow, has_ordering_key};
 use super::{Deadlines, PendingRequest, Request, RequestLoad, Response, WriteRequest};
 use crate::base::send_window::SendWindow;
 use crate::base::time::Instant;
@@ -165,7 +165,10 @@ impl Gate {
     }
 
     /// Adds a write to the queue.
-    pub fn push(&mut self, write: PendingRequest) {
+    pub fn push(&mut self, mut write: PendingRequest) {
+        if has_ordering_key(&write) && write.ticket.class != WriteClass::Held {
+            write.ticket.class = self.class_of_earlier_jobs(&write).unwrap_or(write.ticket.class);
+        }
         if self.flows.len() > 2 * self.turns.len() + MIN_FLOWS {
             self.flows.retain(|_, flow| !flow.is_empty());
         }
@@ -178,6 +181,16 @@ impl Gate {
         if let Some(start) = start {
             self.schedule(id, start);
         }
+    }
+
+    /// Returns the class in which the share of `write` has the latest jobs with ordering keys.
+    ///
+    /// A further one joins them whatever its size, because such jobs run in the order of the log.
+    fn class_of_earlier_jobs(&self, write: &PendingRequest) -> Option<WriteClass> {
+        WriteClass::ALL.into_iter().rfind(|&class| {
+            let flow = self.flows.get(&FlowId { class, ..FlowId::of(write) });
+            flow.is_some_and(|flow| flow.ordered > 0)
+        })
     }
 
     fn schedule(&mut self, id: FlowId, start: u64) {

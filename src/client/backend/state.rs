@@ -26,8 +26,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::RemoteEnd;
 use crate::requests::{
     AgentContext, AgentSettings, BackendInfo, ChangeWait, ControlRequest, Deadlines, HolderReserve,
-    Limits, ManagedLease, ReadRequest, Request, RequestId, RequestLoad, Response, ResponseSender,
-    SlowCallLog, Submission, Timers, WaitRequest, WriteRequest,
+    Limits, ManagedLease, RESERVE_DIVISOR, ReadRequest, Request, RequestId, RequestLoad, Response,
+    ResponseSender, SlowCallLog, Submission, Timers, WaitRequest, WriteClass, WriteRequest,
+    WriteTicket,
 };
 use crate::state_machine::{ChosenOrigin, Origin};
 use crate::transport::Lane;
@@ -231,7 +232,17 @@ impl ClientState {
 
         let count = self.writes.len() + self.lookups.reads();
         let total = bytes + self.writes.bytes() + self.lookups.read_bytes();
-        if count >= MAX_PENDING_REQUESTS || (count > 0 && total > MAX_PENDING_BYTES) {
+        let exceeds = |reserves: usize| {
+            let with_reserves = |limit| limit + limit / RESERVE_DIVISOR * reserves;
+            count >= with_reserves(MAX_PENDING_REQUESTS)
+                || (count > 0 && total > with_reserves(MAX_PENDING_BYTES))
+        };
+        // Urgent writes have a reserve, or a flood would keep workers and locks from running.
+        let is_urgent = || {
+            matches!(request, Request::Write(_))
+                && WriteTicket::new(request, bytes).class == WriteClass::Urgent
+        };
+        if exceeds(0) && (!is_urgent() || exceeds(1)) {
             let text = format!(
                 "too many pending requests: {count} with {total} bytes (limit \
                  {MAX_PENDING_REQUESTS} with {MAX_PENDING_BYTES} bytes)"

@@ -145,8 +145,8 @@ impl WriteQueue {
             let mut write = self.gate.pop(|class| self.pause.is_open(class))?;
             // The state may have changed while the write was queued.
             let current = estimate(&write, machine);
-            write.ticket.cost = current.cost;
-            if current.class == WriteClass::Large && write.ticket.class != WriteClass::Large {
+            let earlier_cost = std::mem::replace(&mut write.ticket.cost, current.cost);
+            if current.cost >= STEP_COST && earlier_cost < STEP_COST {
                 write.ticket = current;
                 self.gate.push(write);
             } else if let Err(error) = quota::check_again(&self.limits, machine, &write) {

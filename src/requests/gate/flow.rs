@@ -17,6 +17,8 @@ pub(super) struct WriteFlow {
     pub(super) end: u64,
     writes: VecDeque<PendingRequest>,
     bytes: usize,
+    /// The number of writes that [have an ordering key](has_ordering_key).
+    pub(super) ordered: usize,
     /// How many of the next writes are the newest ones.
     newest_turns: u32,
     /// One bit for each of the latest oldest writes, which is set if its caller has dropped it.
@@ -30,6 +32,7 @@ impl WriteFlow {
             self.recent_drops = 0;
         }
         self.bytes += write.bytes;
+        self.ordered += usize::from(has_ordering_key(&write));
         self.writes.push_back(write);
     }
 
@@ -49,7 +52,7 @@ impl WriteFlow {
 
     pub(super) fn pop(&mut self) -> Option<PendingRequest> {
         let mut write = self.writes.remove(self.next_position()?)?;
-        self.bytes -= write.bytes;
+        self.on_removed(&write);
         write.ticket.was_oldest = self.newest_turns == 0 && !write.response.is_closed();
         match self.newest_turns {
             0 => self.end_turn_of_oldest(),
@@ -95,8 +98,15 @@ impl WriteFlow {
         }
         let (removed, kept): (Vec<_>, Vec<_>) = self.writes.drain(..).partition(is_selected);
         self.writes = kept.into();
-        self.bytes -= removed.iter().map(|write| write.bytes).sum::<usize>();
+        for write in &removed {
+            self.on_removed(write);
+        }
         removed
+    }
+
+    fn on_removed(&mut self, write: &PendingRequest) {
+        self.bytes -= write.bytes;
+        self.ordered -= usize::from(has_ordering_key(write));
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &PendingRequest> {
@@ -110,6 +120,11 @@ impl WriteFlow {
     pub(super) fn load(&self) -> RequestLoad {
         RequestLoad { count: self.writes.len(), bytes: self.bytes }
     }
+}
+
+/// Returns whether `write` can enqueue a job with an ordering key.
+pub(super) fn has_ordering_key(write: &PendingRequest) -> bool {
+    write.request.command().is_some_and(|command| command.properties.has_ordering_key)
 }
 
 /// Returns whether the caller of an [update](CommandPurpose::Update) has dropped it.

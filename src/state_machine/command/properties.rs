@@ -2,7 +2,7 @@
 
 use super::Command;
 use crate::base::format::Format;
-use crate::state_machine::queue::JobChange;
+use crate::state_machine::queue::{JobChange, JobCommand};
 use crate::state_machine::txn::{ExtendedPutCommand, OpCommand};
 
 /// The facts about a command that do not depend on the state.
@@ -14,6 +14,8 @@ pub struct CommandProperties {
     pub purpose: CommandPurpose,
     /// Whether the command can enqueue a job, and so must not pass an earlier such command.
     pub may_enqueue: bool,
+    /// Whether such a job has an ordering key, so that the order holds for any sizes.
+    pub has_ordering_key: bool,
     /// Whether the command can begin, extend or end the hold of a lease, a lock or a job.
     pub changes_hold: bool,
     pub(in crate::state_machine) clock: ClockUse,
@@ -71,6 +73,7 @@ impl Command {
             sender,
             purpose: CommandPurpose::Other,
             may_enqueue: false,
+            has_ordering_key: false,
             changes_hold: false,
             clock: ClockUse::None,
             changes_store: false,
@@ -101,11 +104,12 @@ impl Command {
                     };
                 let enters =
                     matches!(txn.success.first(), Some(OpCommand::Put(put)) if !put.is_data());
-                let changes_jobs = txn.changes_jobs();
+                let changes_jobs = txn.has_job(|_| true);
                 CommandProperties {
                     format: txn.format(),
                     purpose,
                     may_enqueue: changes_jobs,
+                    has_ordering_key: changes_jobs && txn.has_job(JobCommand::has_ordering_key),
                     changes_hold: enters || purpose == CommandPurpose::Release,
                     clock: if changes_jobs { ClockUse::SetsDeadline } else { ClockUse::None },
                     returns_data: !txn.success.iter().chain(&txn.failure).all(OpCommand::is_plain),
@@ -115,6 +119,7 @@ impl Command {
             Self::Job(job) => CommandProperties {
                 format: job.format(),
                 may_enqueue: job.new_job().is_some(),
+                has_ordering_key: job.has_ordering_key(),
                 changes_hold: job.ends_claim() || matches!(job.change, JobChange::Extend { .. }),
                 purpose: match job.new_job() {
                     Some(_) => CommandPurpose::Update,

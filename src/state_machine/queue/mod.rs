@@ -350,6 +350,10 @@ impl JobCommand {
         matches!(self.change, Ack { .. } | Fail { .. } | Release { .. } | Unclaim { .. })
     }
 
+    pub(super) fn has_ordering_key(&self) -> bool {
+        self.new_job().is_some_and(|job| job.ordering.is_some())
+    }
+
     /// Returns the new job, if the command enqueues one.
     pub fn new_job(&self) -> Option<&NewJob> {
         if let JobChange::Enqueue(job) = &self.change { Some(job) } else { None }

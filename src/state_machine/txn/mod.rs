@@ -336,10 +336,11 @@ impl TxnCommand {
         }
     }
 
-    pub(super) fn changes_jobs(&self) -> bool {
+    /// Returns whether `is_selected` accepts a change of a job, in any branch and at any depth.
+    pub(super) fn has_job(&self, is_selected: fn(&JobCommand) -> bool) -> bool {
         self.success.iter().chain(&self.failure).any(|op| match op {
-            OpCommand::Txn(nested) => nested.changes_jobs(),
-            other => matches!(other, OpCommand::Job(_)),
+            OpCommand::Txn(nested) => nested.has_job(is_selected),
+            other => matches!(other, OpCommand::Job(job) if is_selected(job)),
         })
     }
 

@@ -69,6 +69,18 @@ fn a_burst_leaves_room_for_the_calls_of_a_leader() {
     }
 }
 
+/// SEL-42
+#[test]
+fn a_burst_leaves_room_for_the_locks_of_a_client() {
+    let scenario = new_scenario();
+    let store = Host::Client.store(&scenario);
+    let pending = overload(&store, 0);
+    let mut acquire = store.lock("l").acquire();
+    assert!((0..3).all(|_| poll_once(&mut acquire).is_pending()));
+    drop(pending);
+    assert!(!scenario.wait(acquire).unwrap().is_lost());
+}
+
 /// SEL-27: These calls consist of several requests, and some of them are not fenced.
 #[test]
 fn a_lasting_overload_fails_no_call_of_a_guard() {

@@ -541,6 +541,20 @@ fn one_dropped_put_keeps_the_order_of_other_writes() {
 
 /// SEL-28
 #[test]
+fn jobs_with_an_ordering_key_keep_their_order_whatever_their_sizes() {
+    for (host, sizes) in WRITERS.into_iter().zip([[1, 100_000], [4_000, 1]]) {
+        let scenario = in_regions(builder(7));
+        let queue = host.store(&scenario).queue("q");
+        let enqueue = move |number: u32| {
+            let value = vec![0; sizes[usize::from(number % 50 == 49)]];
+            queue.enqueue(value).ordering_key("k").map(|job| job.unwrap().header.revision.get())
+        };
+        assert!(commits_in_order(&scenario, enqueue, || ()), "{host:?}");
+    }
+}
+
+/// SEL-28
+#[test]
 fn enqueues_keep_their_order_while_most_writes_are_dropped() {
     for host in WRITERS {
         let scenario = in_regions(builder(7));

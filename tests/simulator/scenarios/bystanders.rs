@@ -375,7 +375,7 @@ fn writes_wait_for_full_disks_only_at_first_and_locks_pass_them() {
 /// DUR-36: The shortage begins while small and medium jobs fill the window of their caller.
 #[test]
 fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
-    // A faster flood would fill the dedup window of a client while one of its writes waits.
+    // A faster flood would fill the buffer of the simulated connection.
     let cases = [
         (Caller::Member, 2_000, SECOND / 50),
         (Caller::Member, 6_000, SECOND / 50),

@@ -544,7 +544,7 @@ fn one_dropped_put_keeps_the_order_of_other_writes() {
 fn jobs_with_an_ordering_key_keep_their_order_whatever_their_sizes() {
     for (host, sizes) in WRITERS.into_iter().zip([[1, 100_000], [4_000, 1]]) {
         let scenario = in_regions(builder(7));
-        let queue = host.store(&scenario).queue("q");
+        let queue = host.on_follower(&scenario).queue("q");
         let enqueue = move |number: u32| {
             let value = vec![0; sizes[usize::from(number % 50 == 49)]];
             queue.enqueue(value).ordering_key("k").map(|job| job.unwrap().header.revision.get())

@@ -553,37 +553,34 @@ fn jobs_with_an_ordering_key_keep_their_order_whatever_their_sizes() {
     }
 }
 
-/// SEL-28
+/// SEL-28: The puts arrive at three times the capacity, so the newest writes go first.
 #[test]
 fn enqueues_keep_their_order_while_most_writes_are_dropped() {
     for host in WRITERS {
         let scenario = in_regions(builder(7));
+        let store = host.on_follower(&scenario);
         narrow_links(&scenario);
-        let store = host.store(&scenario);
-        let writer = store.clone();
-        let enqueue = move |number: u32| {
-            let job = writer.queue("q").enqueue("").ordering_key("k").timeout(SECOND * 20);
-            let txn = writer.txn().timeout(SECOND * 20);
-            async move {
-                let header = match number % 2 {
-                    0 => job.await.unwrap().header,
-                    _ => txn.then(job).await.unwrap().header,
-                };
-                header.revision.get()
+        let committed = Arc::new(Mutex::new(Vec::new()));
+        Arrivals { duration: SECOND * 4, ..Arrivals::at(100, MS) }.run(&scenario, |number| {
+            if number % 25 == 0 {
+                let job = store.queue("q").enqueue("").ordering_key("k").timeout(SECOND * 20);
+                let txn = store.txn().timeout(SECOND * 20);
+                let committed = Arc::clone(&committed);
+                scenario.cluster.spawn(async move {
+                    let header = match number % 2 {
+                        0 => job.await.unwrap().header,
+                        _ => txn.then(job).await.unwrap().header,
+                    };
+                    committed.lock().push((header.revision, number));
+                });
             }
-        };
-        let flood = || {
-            let arrivals = Arrivals {
-                duration: SECOND * 2,
-                deadlines: [MS * 100; 2],
-                ..Arrivals::at(100, MS)
-            };
-            arrivals.run(&scenario, |_| {
-                let put = store.put("k", vec![0; 3_000]);
-                async move { put.await.is_ok() }
-            });
-        };
-        assert!(commits_in_order(&scenario, enqueue, flood), "{host:?}");
+            store.put("k", vec![0; 3_000]).map(|result| result.is_ok())
+        });
+        scenario.run(SECOND * 2);
+        let mut committed = committed.lock();
+        committed.sort();
+        let numbers = Vec::from_iter(committed.iter().map(|(_, number)| *number));
+        assert_eq!(numbers, Vec::from_iter((0..4_000).step_by(25)), "{host:?}");
     }
 }
 

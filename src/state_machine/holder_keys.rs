@@ -72,7 +72,7 @@ pub fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
 
 impl PutCommand {
     /// Returns whether the put writes anything other than a small holder key.
-    pub(super) fn is_data(&self) -> bool {
+    fn is_data(&self) -> bool {
         self.key.len() + self.value.len() > MAX_HOLDER_BYTES
             || !(is_holder_key(&self.key, self.lease) || self.is_shard_count())
     }

@@ -61,8 +61,10 @@ pub fn split_versions(announced: &str) -> (&str, Option<&str>) {
 
 /// Returns the served minutes in an announced version.
 pub fn served_minutes(announced: &str) -> u8 {
-    let (_, minutes) = split_at(split_at(announced, SEPARATOR).0, SERVED_SEPARATOR);
-    minutes.and_then(|minutes| minutes.parse().ok()).unwrap_or(0)
+    // Each iteration calls this, and the search for a text costs far more than that for a blank.
+    let after_library = announced.find(' ').map_or("", |blank| &announced[blank..]);
+    let minutes = after_library.strip_prefix(SERVED_SEPARATOR);
+    minutes.and_then(|rest| rest.split(' ').next()?.parse().ok()).unwrap_or(0)
 }
 
 fn split_at<'a>(text: &'a str, separator: &str) -> (&'a str, Option<&'a str>) {

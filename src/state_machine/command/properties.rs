@@ -102,8 +102,9 @@ impl Command {
                     } else {
                         CommandPurpose::Update
                     };
-                let enters =
-                    matches!(txn.success.first(), Some(OpCommand::Put(put)) if !put.is_data());
+                // The entry of a wait queue begins with the put of a key with a lease.
+                let first = txn.success.first();
+                let enters = matches!(first, Some(OpCommand::Put(put)) if put.lease.get() != 0);
                 let changes_jobs = txn.has_job(|_| true);
                 CommandProperties {
                     format: txn.format(),

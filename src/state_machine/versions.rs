@@ -62,9 +62,9 @@ pub fn split_versions(announced: &str) -> (&str, Option<&str>) {
 /// Returns the served minutes in an announced version.
 pub fn served_minutes(announced: &str) -> u8 {
     // Each iteration calls this, and the search for a text costs far more than that for a blank.
-    let after_library = announced.find(' ').map_or("", |blank| &announced[blank..]);
-    let minutes = after_library.strip_prefix(SERVED_SEPARATOR);
-    minutes.and_then(|rest| rest.split(' ').next()?.parse().ok()).unwrap_or(0)
+    let second_word = announced.split(' ').nth(1);
+    let minutes = second_word.and_then(|word| word.strip_prefix(SERVED_SEPARATOR.trim_start()));
+    minutes.and_then(|minutes| minutes.parse().ok()).unwrap_or(0)
 }
 
 fn split_at<'a>(text: &'a str, separator: &str) -> (&'a str, Option<&'a str>) {

@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use crate::base::time::{Instant, timeouts};
 
+/// The number of periods whose work counts. With few long periods, the window would open and close
+/// in bursts, and each burst would empty a queue of writes that are too old for their callers.
+const PERIODS: usize = 8;
+
 /// Limits the work in flight to about the amount that was both sent and delivered recently.
 ///
-/// "Recently" means within the last half of an election timeout.
+/// "Recently" means within the last 0.4 election timeouts.
 ///
 /// Urgent work therefore waits less than half an election timeout for earlier work, even on a slow
 /// link or disk. With a fast receiver, the window doubles with each round trip, like the slow start
@@ -19,30 +23,28 @@ pub struct SendWindow {
     min: usize,
     max: usize,
     in_flight: usize,
-    /// The work sent in the current period, which lasts a quarter of an election timeout.
-    sent_now: usize,
-    /// The work sent in the previous period.
-    sent_before: usize,
+    /// The work sent in each period. The current period is first.
+    sent: [usize; PERIODS],
     /// The start of the current period.
     since: Instant,
 }
 
 impl SendWindow {
     pub fn new(min: usize, max: usize) -> Self {
-        Self { min, max, in_flight: 0, sent_now: 0, sent_before: 0, since: Instant::default() }
+        Self { min, max, in_flight: 0, sent: [0; PERIODS], since: Instant::default() }
     }
 
     /// Returns how much more work may be sent now.
     pub fn room(&self) -> usize {
         // Estimate how much recently sent work was delivered. Delivery is roughly in order, so the
         // work in flight is the newest.
-        let delivered =
-            self.sent_now.saturating_add(self.sent_before).saturating_sub(self.in_flight);
+        let sent = self.sent.into_iter().fold(0, usize::saturating_add);
+        let delivered = sent.saturating_sub(self.in_flight);
         self.min.saturating_add(delivered).min(self.max).saturating_sub(self.in_flight)
     }
 
     pub fn on_sent(&mut self, amount: usize) {
-        self.sent_now = self.sent_now.saturating_add(amount);
+        self.sent[0] = self.sent[0].saturating_add(amount);
         self.in_flight = self.in_flight.saturating_add(amount);
     }
 
@@ -53,19 +55,27 @@ impl SendWindow {
     /// Removes failed work from the window. Unlike a delivery, it does not enlarge the window.
     pub fn on_failed(&mut self, amount: usize) {
         self.on_delivered(amount);
-        self.sent_now = self.sent_now.saturating_sub(amount);
-        self.sent_before = self.sent_before.saturating_sub(amount);
+        let mut rest = amount;
+        // Work ends roughly in order, so the failed work is the oldest.
+        for sent in self.sent.iter_mut().rev() {
+            let part = rest.min(*sent);
+            *sent -= part;
+            rest -= part;
+        }
     }
 
-    /// Starts a new period if the current one is over, so that older work no longer counts.
+    /// Ends the periods that are over, so that older work no longer counts.
     pub fn advance(&mut self, now: Instant, election_timeout: Duration) {
-        let age = now.since(self.since);
-        if age >= timeouts::SEND_PERIOD.of(election_timeout) {
-            let is_recent = age < timeouts::SEND_PERIOD.times(2).of(election_timeout);
-            self.sent_before = if is_recent { self.sent_now } else { 0 };
-            self.sent_now = 0;
-            self.since = now;
+        let period = timeouts::SEND_PERIOD.of(election_timeout);
+        for _ in 0..PERIODS {
+            if now.since(self.since) < period {
+                return;
+            }
+            self.sent.rotate_right(1);
+            self.sent[0] = 0;
+            self.since = self.since.after(period);
         }
+        self.since = now;
     }
 }
 
@@ -88,5 +98,18 @@ mod tests {
             });
             assert_eq!(sizes, expected);
         }
+    }
+
+    #[test]
+    fn a_steady_stream_keeps_the_window_steady() {
+        let mut window = SendWindow::new(0, usize::MAX);
+        let rooms = Vec::from_iter((0..2_000).map(|millis| {
+            let now = Instant::default().after(Duration::from_millis(millis));
+            window.advance(now, Duration::from_secs(1));
+            window.on_sent(1);
+            window.on_delivered(1);
+            window.room()
+        }));
+        assert!(rooms[400..].iter().all(|room| (350..=400).contains(room)));
     }
 }

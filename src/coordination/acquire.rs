@@ -110,7 +110,8 @@ impl AcquireRequest {
             if !reads.is_empty() {
                 request.options.reads = Some(Box::new(GrantReads::new(&context.store, reads)?));
             }
-            let (request, take) = (&request, &take);
+            let request = &request;
+            let take = &take;
             let started_at = context.store.now();
             let session = CallSession::new(&context.store, SessionKind::Shared, session)?;
             let take_turn = |Entered { guard, reads: carried, .. }| async move {

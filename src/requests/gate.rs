@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+pub(super) use self::flow::NEWEST_TURNS;
 use self::flow::{WriteFlow, has_ordering_key};
 use super::{Deadlines, PendingRequest, Request, RequestLoad, Response, WriteRequest};
 use crate::base::send_window::SendWindow;
@@ -71,7 +72,7 @@ impl WriteTicket {
     pub fn new(request: &Request, cost: usize) -> Self {
         let class = match request.command() {
             _ if cost >= STEP_COST => WriteClass::Large,
-            Some(command) if command.is_cleanup && command.properties.changes_hold => {
+            Some(command) if command.is_light && command.properties.changes_hold => {
                 WriteClass::Urgent
             }
             // The other writes of a client open a session, or compact.
@@ -83,18 +84,30 @@ impl WriteTicket {
     }
 }
 
+/// A named group of callers, or the holders among them.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Share {
+    name: Option<Bytes>,
+    is_of_holders: bool,
+}
+
+impl Share {
+    pub fn of(write: &PendingRequest) -> Self {
+        let is_of_holders = write.response.holder.is_some()
+            || write.request.command().is_some_and(EncodedCommand::is_small_release);
+        Self { name: write.share.clone(), is_of_holders }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct FlowId {
-    share: Option<Bytes>,
-    is_holder: bool,
+    share: Share,
     class: WriteClass,
 }
 
 impl FlowId {
     fn of(write: &PendingRequest) -> Self {
-        let is_holder = write.response.holder.is_some()
-            || write.request.command().is_some_and(EncodedCommand::is_small_release);
-        Self { share: write.share.clone(), is_holder, class: write.ticket.class }
+        Self { share: Share::of(write), class: write.ticket.class }
     }
 }
 

@@ -12,7 +12,12 @@ use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 
 /// Each limit on requests has a reserve, which is the limit divided by this number.
-pub const RESERVE_DIVISOR: usize = 16;
+const RESERVE_DIVISOR: usize = 16;
+
+/// Returns `limit` with the reserve that only urgent or small requests may use.
+pub fn with_reserve(limit: usize) -> usize {
+    limit + limit / RESERVE_DIVISOR
+}
 
 /// Identifies the holder to which a request belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

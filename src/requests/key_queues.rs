@@ -31,14 +31,12 @@ use super::{Response, ResponseSender};
 use crate::base::format::Format;
 use crate::base::ids::Revision;
 use crate::base::time::{Instant, timeouts};
+use crate::requests::gate::NEWEST_TURNS;
 use crate::state_machine::txn::{CompareTarget, OpCommand, TxnCommand};
 use crate::state_machine::{
     Attempt, AttemptOutcome, Command, EncodedCommand, QueuedKeys, Restriction, TransactAttempt,
     Turn, decode_proposal,
 };
-
-/// How many turns go to newer callers after a turn that was of no use to them.
-pub const NEWEST_TURNS: u32 = 16;
 
 /// The maximum size of all queued calls. Further calls retry without turns.
 const MAX_QUEUED_BYTES: usize = 16 << 20;

@@ -62,10 +62,8 @@ pub use self::backend::{
     shutdown_error, stopping_error,
 };
 pub use self::caller_state::CallerState;
-pub use self::gate::{Gate, MIN_WINDOW_COST, WriteClass, WriteTicket};
-pub use self::holder_reserve::{
-    HolderId, HolderReserve, RESERVE_DIVISOR, RequestLoad, ReserveSlot,
-};
+pub use self::gate::{Gate, MIN_WINDOW_COST, Share, WriteClass, WriteTicket};
+pub use self::holder_reserve::{HolderId, HolderReserve, RequestLoad, ReserveSlot, with_reserve};
 pub use self::key_queues::KeyQueues;
 pub use self::leaderships::RegisteredLeadership;
 #[cfg(any(test, feature = "internals"))]

@@ -6,7 +6,7 @@
 //! and its data would then differ.
 //!
 //! A write that has waited in the node's queue is checked again when it leaves the queue, so
-//! concurrent writes exceed the quota only by what is in flight (`node/driver/write_queue.rs`).
+//! concurrent writes exceed the quota only by what is in flight (`node/driver/member_gate.rs`).
 //!
 //! A full store must let its users free space, so some writes may exceed the quota:
 //!

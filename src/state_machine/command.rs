@@ -22,7 +22,7 @@ pub use self::codec::{
     header_format, header_origin, is_put_with_value, put_key_hint, raised_format, set_header,
     without_header,
 };
-pub use self::encoded::EncodedCommand;
+pub use self::encoded::{EncodedCommand, MAX_URGENT_BYTES};
 pub(super) use self::properties::ClockUse;
 pub use self::properties::{AllowedSender, CommandProperties, CommandPurpose};
 use super::attributes::{AttributeChanges, check_attribute_changes};

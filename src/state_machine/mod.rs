@@ -118,8 +118,9 @@ pub use clock::TickDemand;
 pub(crate) use command::keyless_command;
 pub use command::{
     AllowedSender, Command, CommandProperties, CommandPurpose, DecodedCommand, EncodedCommand,
-    MAX_RENEWALS, Origin, decode_command, decode_entry, decode_proposal, decode_request, downgrade,
-    header_format, header_origin, put_key_hint, raised_format, set_header, without_header,
+    MAX_RENEWALS, MAX_URGENT_BYTES, Origin, decode_command, decode_entry, decode_proposal,
+    decode_request, downgrade, header_format, header_origin, put_key_hint, raised_format,
+    set_header, without_header,
 };
 #[cfg(any(test, feature = "internals"))]
 pub use command::{COMMAND_HEADER_BYTES, set_origin};

@@ -124,7 +124,8 @@ impl Service {
     /// Stores the result with the ack. A second ack would give the key a second version.
     async fn run_job(&self, scope: &str, job: &Job) -> Result<()> {
         sleep(JOB_TIME).await;
-        let (id, attempt) = (job.id(), job.attempt());
+        let id = job.id();
+        let attempt = job.attempt();
         if attempt <= job.value_str()?.parse()? {
             self.report(&format!("failed {id} {attempt}"))?;
             bail!("attempt {attempt} fails on purpose");

@@ -26,9 +26,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::RemoteEnd;
 use crate::requests::{
     AgentContext, AgentSettings, BackendInfo, ChangeWait, ControlRequest, Deadlines, HolderReserve,
-    Limits, ManagedLease, RESERVE_DIVISOR, ReadRequest, Request, RequestId, RequestLoad, Response,
-    ResponseSender, SlowCallLog, Submission, Timers, WaitRequest, WriteClass, WriteRequest,
-    WriteTicket,
+    Limits, ManagedLease, ReadRequest, Request, RequestId, RequestLoad, Response, ResponseSender,
+    SlowCallLog, Submission, Timers, WaitRequest, WriteClass, WriteRequest, WriteTicket,
+    with_reserve,
 };
 use crate::state_machine::{ChosenOrigin, Origin};
 use crate::transport::Lane;
@@ -232,20 +232,15 @@ impl ClientState {
 
         let count = self.writes.len() + self.lookups.reads();
         let total = bytes + self.writes.bytes() + self.lookups.read_bytes();
-        let exceeds = |reserves: usize| {
-            let with_reserves = |limit| limit + limit / RESERVE_DIVISOR * reserves;
-            count >= with_reserves(MAX_PENDING_REQUESTS)
-                || (count > 0 && total > with_reserves(MAX_PENDING_BYTES))
-        };
         // Urgent writes have a reserve, or a flood would keep workers and locks from running.
-        let is_urgent = || {
-            matches!(request, Request::Write(_))
-                && WriteTicket::new(request, bytes).class == WriteClass::Urgent
-        };
-        if exceeds(0) && (!is_urgent() || exceeds(1)) {
+        let is_urgent = matches!(request, Request::Write(_))
+            && WriteTicket::new(request, bytes).class == WriteClass::Urgent;
+        let [max_count, max_bytes] = [MAX_PENDING_REQUESTS, MAX_PENDING_BYTES]
+            .map(|limit| if is_urgent { with_reserve(limit) } else { limit });
+        if count >= max_count || (count > 0 && total > max_bytes) {
             let text = format!(
-                "too many pending requests: {count} with {total} bytes (limit \
-                 {MAX_PENDING_REQUESTS} with {MAX_PENDING_BYTES} bytes)"
+                "too many pending requests: {count} with {total} bytes (limit {max_count} with \
+                 {max_bytes} bytes)"
             );
             let overload = Error::new(ErrorKind::Overloaded, text);
             submission.response.use_reserve(&self.holder_reserve, bytes, overload)?;

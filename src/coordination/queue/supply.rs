@@ -30,7 +30,8 @@ use crate::base::format::Format;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::queue::{ClaimRef, JobAck, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES, SlotOffer};
+use crate::state_machine::MAX_URGENT_BYTES;
+use crate::state_machine::queue::{ClaimRef, JobAck, MAX_BATCH_JOBS, SlotOffer};
 
 /// The maximum number of commands in flight. Several keep the worker, the link and the disk busy at
 /// the same time. Many would let one worker take a whole backlog.
@@ -348,7 +349,7 @@ impl<'a> JobSupply<'a> {
         let mut acks = Vec::with_capacity(self.acks.len().min(MAX_BATCH_JOBS));
         // Leave most of a small request to the name of the queue and to the fences.
         let max_request_bytes = self.consumer.context.store.backend_limits().max_request_bytes;
-        let mut room = (max_request_bytes / 8).min(SMALL_CLAIM_BYTES * 3 / 4);
+        let mut room = (max_request_bytes / 8).min(MAX_URGENT_BYTES * 3 / 4);
         while acks.len() < MAX_BATCH_JOBS
             && room > 0
             && let Some(ack) = self.acks.pop_front()

@@ -26,11 +26,11 @@ use super::held_requests::HeldRequests;
 use super::holder_reports::HolderReports;
 use super::job_reports::JobReports;
 use super::mailbox::{Mailbox, MailboxBatch};
+use super::member_gate::MemberGate;
 use super::responses::Responses;
 use super::schedule_reports::{ScheduleReports, ScheduleStall};
 use super::slow_requests::SlowRequests;
 use super::waiters::Waiters;
-use super::write_queue::WriteQueue;
 use crate::requests::PendingRequest;
 
 /// The capacity to which the queues of the event loop shrink after an iteration. A burst of small
@@ -44,7 +44,7 @@ pub struct Driver {
     /// been moved to the core.
     pending_requests: Slab<PendingRequest>,
     batch: MailboxBatch,
-    write_queue: WriteQueue,
+    writes: MemberGate,
     held: HeldRequests,
     /// The effects of the entries of this iteration.
     effects: Vec<Effect>,
@@ -62,7 +62,7 @@ pub struct Driver {
 impl Driver {
     pub fn new(core: Core, limits: Limits) -> Self {
         Self {
-            write_queue: WriteQueue::new(limits),
+            writes: MemberGate::new(limits),
             core,
             pending_requests: Slab::new(),
             batch: MailboxBatch::default(),
@@ -123,7 +123,7 @@ impl Driver {
         }
         self.batch.envelopes.shrink_to(KEPT_ITEMS);
 
-        self.write_queue.begin_iteration(now, &self.core);
+        self.writes.begin_iteration(now, &self.core);
         while let Some(request) =
             self.next_request(mailbox).or_else(|| self.next_reservation(now, mailbox))
         {
@@ -131,7 +131,7 @@ impl Driver {
                 self.core.handle(now, input)?;
             }
         }
-        for (request, error) in self.write_queue.gate.failed.drain(..) {
+        for (request, error) in self.writes.gate.failed.drain(..) {
             self.responses.push(request, Response::Failed(error));
         }
 
@@ -148,8 +148,8 @@ impl Driver {
             }
         }
 
-        self.write_queue.end_iteration(now, self.core.machine());
-        let is_idle = self.pending_requests.is_empty() && self.write_queue.len() == 0;
+        self.writes.end_iteration(now, self.core.machine());
+        let is_idle = self.pending_requests.is_empty() && self.writes.len() == 0;
         self.held.end_iteration(now, &mut self.core, is_idle, &mut self.responses);
         self.slow.end_iteration(now, &self.core, &mut self.responses.responses);
         self.pass_on_effects(now);
@@ -202,16 +202,16 @@ impl Driver {
         self.slow.last
     }
 
-    /// Returns the next request for the core. Writes go through `write_queue`, which may hold them
+    /// Returns the next request for the core. Writes go through `writes`, which may hold them
     /// back.
     fn next_request(&mut self, mailbox: &Mailbox) -> Option<PendingRequest> {
         let machine = self.core.machine();
         while let Some(request) = self.batch.requests.pop_front() {
-            if let Some(admitted) = self.write_queue.admit(request, machine, mailbox) {
+            if let Some(admitted) = self.writes.admit(request, machine, mailbox) {
                 return Some(admitted);
             }
         }
-        self.write_queue.pop(machine)
+        self.writes.pop(machine)
     }
 
     /// Returns the next reservation of a job for the core, as a write of this member.
@@ -227,24 +227,24 @@ impl Driver {
                 continue;
             }
             let write = PendingRequest { request, timeout, received_at: now, bytes, ..waiter };
-            if let Some(admitted) = self.write_queue.admit(write, self.core.machine(), mailbox) {
+            if let Some(admitted) = self.writes.admit(write, self.core.machine(), mailbox) {
                 return Some(admitted);
             }
         }
     }
 
-    /// Returns the core's status, with the writes of `write_queue` added to the counters.
+    /// Returns the core's status, with the writes of `writes` added to the counters.
     pub fn status(&self) -> Status {
         let mut status = self.core.status();
-        status.traffic.pending_writes += self.write_queue.len() as u64;
-        status.traffic.failed_writes += self.write_queue.expired;
+        status.traffic.pending_writes += self.writes.len() as u64;
+        status.traffic.failed_writes += self.writes.expired;
         status
     }
 
     /// Returns the latest time at which the next iteration may start.
     pub fn wake_at(&self) -> Instant {
         let at = self.held.wake_at().unwrap_or_else(|| self.core.wake_at());
-        let at = at.min(self.write_queue.wake_at());
+        let at = at.min(self.writes.wake_at());
         self.waiters.wake_at().map_or(at, |due| due.min(at))
     }
 
@@ -287,7 +287,7 @@ impl Driver {
 
         // The core has not seen these requests, so they have no effect.
         let mut queued = std::mem::take(&mut self.batch).requests;
-        queued.extend(self.write_queue.take_all());
+        queued.extend(self.writes.take_all());
         mailbox.take_all(&mut self.batch);
         queued.append(&mut self.batch.requests);
         self.batch = MailboxBatch::default();
@@ -307,7 +307,7 @@ impl Driver {
         let limit = mailbox.request_bound();
         out.extend([
             BoundedSize::new("registered requests", self.pending_requests.len(), limit),
-            BoundedSize::new("queued writes", self.write_queue.len(), limit),
+            BoundedSize::new("queued writes", self.writes.len(), limit),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
         ]);
         out.extend(self.held.sizes(limit));
@@ -319,7 +319,7 @@ impl Driver {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests.try_remove(index).expect("a request has one response");
         self.waiters.jobs.on_response(request_id);
-        self.write_queue.gate.on_response(&pending, &response);
+        self.writes.gate.on_response(&pending, &response);
         // After a large batch, most of the core's remaining outputs are responses. Reserve room for
         // all of them now, so that the vector is not reallocated repeatedly.
         self.responses.responses.reserve(self.core.output_count() + 1);

@@ -19,8 +19,8 @@ use crate::cluster::io::Input;
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{
-    ControlRequest, Gate, HolderReserve, PendingRequest, RESERVE_DIVISOR, ReadRequest, Request,
-    RequestLoad, Submission, WriteRequest,
+    ControlRequest, Gate, HolderReserve, PendingRequest, ReadRequest, Request, RequestLoad,
+    Submission, WriteRequest, with_reserve,
 };
 use crate::state_machine::{EncodedCommand, SMALL_WRITE_BYTES};
 
@@ -271,7 +271,7 @@ impl Mailbox {
     /// heartbeats, have a reserve.
     fn max_envelope_bytes(&self, bytes: usize) -> usize {
         let limit = self.limits.max_envelope_bytes;
-        if bytes <= SMALL_WRITE_BYTES { limit + limit / RESERVE_DIVISOR } else { limit }
+        if bytes <= SMALL_WRITE_BYTES { with_reserve(limit) } else { limit }
     }
 
     /// Queues a report from one of the node's own threads.
@@ -327,23 +327,20 @@ impl Mailbox {
     /// Returns the maximum number of pending requests, including the reserve for renewals and
     /// releases, and the requests in the reserve of holders.
     fn max_requests(&self) -> usize {
-        let limit = self.limits.max_requests;
-        limit + limit / RESERVE_DIVISOR + self.holder_reserve.used().count
+        with_reserve(self.limits.max_requests) + self.holder_reserve.used().count
     }
 
     /// Returns the maximum total size of pending requests, including the reserve for small
     /// requests, and the requests in the reserve of holders.
     fn max_bytes(&self) -> usize {
-        let limit = self.limits.max_request_bytes;
-        limit + limit / RESERVE_DIVISOR + self.holder_reserve.used().bytes
+        with_reserve(self.limits.max_request_bytes) + self.holder_reserve.used().bytes
     }
 
     /// Returns how many requests can have been pending at a time, including those without a limit.
     #[cfg(any(test, feature = "internals"))]
     pub(super) fn request_bound(&self) -> usize {
-        let limit = self.limits.max_requests;
-        let holder_slots = 2 * (limit / RESERVE_DIVISOR);
-        let without_holders = limit + limit / RESERVE_DIVISOR;
+        let without_holders = with_reserve(self.limits.max_requests);
+        let holder_slots = 2 * (without_holders - self.limits.max_requests);
         without_holders.max(self.unlimited_peak.load(Ordering::Relaxed)) + holder_slots
     }
 

@@ -32,6 +32,7 @@ mod job_reports;
 mod job_wake_ups;
 mod lookups;
 mod mailbox;
+mod member_gate;
 mod open;
 #[cfg(feature = "metrics")]
 pub(super) mod queue_samples;
@@ -42,7 +43,6 @@ mod schedule_reports;
 mod slow_requests;
 mod waiters;
 mod worker;
-mod write_queue;
 
 pub use self::directory::{VerifiedBackup, read_backup};
 pub use self::disk_io::{LogStorage, MAX_SNAPSHOT_JOBS, snapshot_head, stuck_worker_error};

@@ -7,9 +7,11 @@
 
 use std::collections::VecDeque;
 
-use crate::requests::key_queues::NEWEST_TURNS;
 use crate::requests::{PendingRequest, RequestLoad};
 use crate::state_machine::CommandPurpose;
+
+/// How many turns go to newer callers after a turn that was of no use to the oldest one.
+pub const NEWEST_TURNS: u32 = 16;
 
 #[derive(Default)]
 pub(super) struct WriteFlow {

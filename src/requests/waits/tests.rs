@@ -47,7 +47,9 @@ impl WaitedState {
     /// Applies a command. Returns the topics of the waiters that its effects have marked.
     fn apply(&mut self, command: &Command) -> Vec<Topic> {
         let (index, term) = self.machine.applied();
-        let (incarnation, boot, sequence) = (Incarnation::new(1), BootId::new(1), index.get());
+        let incarnation = Incarnation::new(1);
+        let boot = BootId::new(1);
+        let sequence = index.get();
         let mut data = command.encode();
         set_origin(
             &mut data,
@@ -139,7 +141,8 @@ fn an_entry_examines_only_the_waiters_of_the_topics_that_it_changes() {
     let mut state = WaitedState::new();
     let locks = Vec::from_iter((0..100).map(|at| state.enter(&lock_key(at), EntryRole::Waiter)));
     let workers = Vec::from_iter((0..100).map(|at| state.offer(queue(at))));
-    let (members, revision) = (state.machine.members().version(), state.machine.mvcc().revision());
+    let members = state.machine.members().version();
+    let revision = state.machine.mvcc().revision();
     let others = [
         Condition::ClaimEnd { lease: LEASE, after: revision },
         Condition::MembersChange(wait::MembersChange { after: members }),

@@ -6,8 +6,10 @@ use super::codec::decode_unstamped;
 use super::{Command, CommandProperties, CommandPurpose};
 use crate::base::codec::Malformed;
 use crate::state_machine::cost::Workload;
-use crate::state_machine::queue::SMALL_CLAIM_BYTES;
 use crate::state_machine::restriction::Restriction;
+
+/// Only a command of up to this size can be urgent, and pass other writes. It fits many acks.
+pub const MAX_URGENT_BYTES: usize = 16 << 10;
 
 /// The bytes of a command, and all that a backend needs to know to queue and send them.
 ///
@@ -20,7 +22,7 @@ pub struct EncodedCommand {
     pub properties: CommandProperties,
     pub workload: Workload,
     /// Whether the command is short and adds no data, like the entry of a lock or a deletion.
-    pub is_cleanup: bool,
+    pub is_light: bool,
     /// Whether a member relays the command for a client.
     pub is_relayed: bool,
     /// Whether the command is an attempt of a call of `transact`.
@@ -39,7 +41,7 @@ impl EncodedCommand {
         let properties = command.properties();
         let payload = command.encode_as(properties.format, restriction);
         Self {
-            is_cleanup: payload.len() <= SMALL_CLAIM_BYTES && !command.adds_data(),
+            is_light: payload.len() <= MAX_URGENT_BYTES && !command.adds_data(),
             payload,
             properties,
             workload: Workload::of(command),
@@ -55,7 +57,7 @@ impl EncodedCommand {
             payload: BytesMut::from(payload),
             properties,
             workload: Workload::default(),
-            is_cleanup: true,
+            is_light: true,
             is_relayed: false,
             is_attempt: false,
             is_try: false,
@@ -64,8 +66,7 @@ impl EncodedCommand {
 
     /// Returns whether the command is small, and ends a lease, the hold of a lock or a claim.
     pub fn is_small_release(&self) -> bool {
-        self.properties.purpose == CommandPurpose::Release
-            && self.payload.len() <= SMALL_CLAIM_BYTES
+        self.properties.purpose == CommandPurpose::Release && self.payload.len() <= MAX_URGENT_BYTES
     }
 
     /// Moves the command out, and leaves its properties with an empty payload.

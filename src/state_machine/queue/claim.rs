@@ -33,9 +33,6 @@ use crate::state_machine::{Rejection, Restriction, StateMachine};
 /// The maximum number of jobs that one command acknowledges, and that it claims.
 pub const MAX_BATCH_JOBS: usize = 256;
 
-/// The acks of a command of up to this size are urgent, and do not wait for other writes.
-pub const SMALL_CLAIM_BYTES: usize = 16 << 10;
-
 /// The maximum size of the keys and values that one command claims. Its first job may exceed it.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 

@@ -46,7 +46,6 @@ use bytes::Bytes;
 pub use self::attempts::{AttemptResult, JobAttempt};
 pub use self::claim::{
     ClaimCommand, ClaimResponse, ClaimedJob, JobAck, MAX_BATCH_BYTES, MAX_BATCH_JOBS,
-    SMALL_CLAIM_BYTES,
 };
 pub use self::hand_over::{HandedJobs, SlotOffer};
 pub use self::index::{JobIndex, QueueCounts};

@@ -45,7 +45,8 @@ fn repeat<F: Future<Output = bool> + Send>(
 ) -> Arc<AtomicU32> {
     let successes = Arc::new(AtomicU32::new(0));
     for _ in 0..callers {
-        let (call, has_ended) = (call.clone(), Arc::clone(has_ended));
+        let call = call.clone();
+        let has_ended = Arc::clone(has_ended);
         let successes = Arc::clone(&successes);
         scenario.cluster.spawn(async move {
             while !has_ended.load(Ordering::Relaxed) && call().await {

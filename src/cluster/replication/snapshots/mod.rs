@@ -125,7 +125,7 @@ pub struct TransferResult {
     pub is_sent: bool,
 }
 
-/// A snapshot for which the writes of callers wait (`node/driver/write_queue.rs`).
+/// A snapshot for which the writes of callers wait (`node/driver/member_gate.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaggingSnapshot {
     /// Identifies the snapshot, so that the write queue notices when the next one begins.

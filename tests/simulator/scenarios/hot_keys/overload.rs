@@ -458,7 +458,7 @@ fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
         let store = host.on_follower(&scenario);
         narrow_links(&scenario);
         let patient = Arc::new(Mutex::new(None));
-        // The window alone can delay a write for 500 ms, and it grows until writes are too late.
+        // The window grows until writes are too late, and then the writes in flight are wasted.
         let goodput = if (deadline, load) == (500, 130) { 0.75 } else { 0.8 };
         let deadlines = [MS * deadline; 2];
         let arrivals = Arrivals { deadlines, goodput, ..Arrivals::at(load, PUT_TIME) };
@@ -599,7 +599,8 @@ fn holders_beside_puts(host: Host, max_format: u8, rate: u32) -> (u32, usize, Du
         scenario.cluster.with_machine(&name, |node| node.disk_delay = MS * 100).unwrap();
     }
     let attempts = Arc::new(Mutex::new(Vec::new()));
-    let (clock, recorded) = (scenario.cluster.clock(), Arc::clone(&attempts));
+    let clock = scenario.cluster.clock();
+    let recorded = Arc::clone(&attempts);
     let worker = queue.work(move |job: Job| {
         recorded.lock().push(job.attempt());
         clock.sleep(MS * 100).map(Result::<()>::Ok)
@@ -613,7 +614,8 @@ fn holders_beside_puts(host: Host, max_format: u8, rate: u32) -> (u32, usize, Du
     let arrivals = Arrivals { duration: SECOND * 3, ..Arrivals::at(100, SECOND / rate) };
     let successes = arrivals.run(&scenario, |number| {
         if let Some(guard) = guards.pop_if(|_| number > 0 && number % rate as usize == 0) {
-            let (clock, releases) = (scenario.cluster.clock(), Arc::clone(&releases));
+            let clock = scenario.cluster.clock();
+            let releases = Arc::clone(&releases);
             scenario.cluster.spawn(async move {
                 let began = clock.now();
                 assert!(guard.unwrap().release().await.unwrap());
@@ -624,7 +626,8 @@ fn holders_beside_puts(host: Host, max_format: u8, rate: u32) -> (u32, usize, Du
         async move { put.await.is_ok() }
     });
     stop.abort();
-    let (attempts, releases) = (attempts.lock(), releases.lock());
+    let attempts = attempts.lock();
+    let releases = releases.lock();
     assert!(attempts.iter().all(|attempt| *attempt == 1), "an ack has failed: {attempts:?}");
     assert_eq!(releases.len(), 2);
     (successes.under_load, attempts.len(), releases[0].max(releases[1]))

@@ -58,7 +58,7 @@ fn concurrent_writes_share_a_page_unless_they_wait() {
     assert_eq!(addresses.next().unwrap().end, addresses.next().unwrap().start);
     let last = payload_address(driver.batch.requests.back().unwrap());
     let admitted = Vec::from_iter(std::iter::from_fn(|| driver.next_request(&member.mailbox)));
-    let waiting = Vec::from_iter(driver.write_queue.take_all());
+    let waiting = Vec::from_iter(driver.writes.take_all());
     assert!(admitted.len() > 1 && waiting.len() > 1);
     assert!(waiting.iter().all(|write| payload_address(write) != last));
 }
@@ -180,7 +180,7 @@ fn a_larger_write_in_flight_holds_up_no_small_one() {
     let mut member = SingleMember::new().with_room();
     let _writes = [put(900_000), put(0), revoke()].map(|write| member.start(&write));
     member.run_once(|_, _| ());
-    assert_eq!(member.driver.write_queue.len(), 0);
+    assert_eq!(member.driver.writes.len(), 0);
 }
 
 /// SEL-18
@@ -197,6 +197,8 @@ fn short_commands_cost_the_keys_that_they_touch() {
 fn one_share_leaves_room_in_the_mailbox() {
     let mut member = SingleMember::filled(0, b"").with_room();
     let flood: Vec<_> = (0..99).map(|_| member.start_as("greedy", &put(132_000))).collect();
+    member.run_once(|_, _| ());
+    let _others = [(); 8].map(|()| member.start_as("other", &put(0)));
     member.iterations_until(|| completed(&flood) == flood.len());
     let mut refused = 0;
     for receiver in flood {
@@ -228,7 +230,7 @@ fn conditions_on_a_range_of_attributes_are_cheap() {
     let write = compare_all(1, CompareTarget::Attribute(None));
     let _writes = [(); 50].map(|()| member.start(&write));
     member.run_once(|_, _| ());
-    assert_eq!(member.driver.write_queue.len(), 0);
+    assert_eq!(member.driver.writes.len(), 0);
 }
 
 /// JOB-24: the commands have about the same size, so the shares would otherwise alternate.
@@ -246,7 +248,7 @@ fn each_job_of_a_batch_counts_towards_the_share_of_its_caller() {
     let mut in_flight = Vec::from_iter(std::iter::from_fn(|| driver.next_request(&member.mailbox)));
     let mut waited = Vec::new();
     while let Some(write) = in_flight.pop() {
-        driver.write_queue.gate.on_response(&write, &Response::Done);
+        driver.writes.gate.on_response(&write, &Response::Done);
         while let Some(next) = driver.next_request(&member.mailbox) {
             waited.push(next.share.clone().unwrap());
             in_flight.push(next);

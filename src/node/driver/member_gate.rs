@@ -4,10 +4,9 @@
 //! pause (`flood_pause.rs`).
 //!
 //! With little memory or disk, writes that add data are *held* while a snapshot lags. They take no
-//! room in the window, so locks and acks pass them, and no lock or job is lost. Small writes pass
-//! them too, until they have used up a reserve that each snapshot renews.
-
-use bytes::Bytes;
+//! room in the window, so locks and acks without data pass them, and no lock or job is lost. Small
+//! writes pass them too, until they have used up a reserve that each snapshot renews. Otherwise an
+//! import would stop the writes of leaders.
 
 use super::flood_pause::FloodPause;
 use super::mailbox::Mailbox;
@@ -18,7 +17,7 @@ use crate::cluster::lifecycle::Core;
 use crate::cluster::replication::LaggingSnapshot;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{
-    Gate, Limits, PendingRequest, RequestLoad, WaitStage, WriteClass, WriteTicket, quota,
+    Gate, Limits, PendingRequest, RequestLoad, Share, WaitStage, WriteClass, WriteTicket, quota,
 };
 use crate::state_machine::{SMALL_WRITE_BYTES, STEP_COST, StateMachine};
 
@@ -28,20 +27,18 @@ use crate::state_machine::{SMALL_WRITE_BYTES, STEP_COST, StateMachine};
 const QUOTA_DIVISOR: u64 = 64;
 
 /// The gate of a member. See the module documentation.
-pub(super) struct WriteQueue {
+pub(super) struct MemberGate {
     pub(super) gate: Gate,
     limits: Limits,
     pause: FloodPause,
     lagging: Option<LaggingSnapshot>,
-    /// How much of the reserve of `lagging` the small writes have used, in all and by share.
-    /// The flag marks the holders of a share.
-    used_reserve: u64,
-    reserve_by_share: VecMap<(Option<Bytes>, bool), u64>,
+    /// How much of the reserve of `lagging` the small writes of each share have used.
+    used_reserve: VecMap<Share, u64>,
     /// The number of writes that have ever expired here.
     pub(super) expired: u64,
 }
 
-impl WriteQueue {
+impl MemberGate {
     pub(super) fn new(limits: Limits) -> Self {
         let max_cost = usize::try_from(limits.quota_bytes / QUOTA_DIVISOR).unwrap_or(usize::MAX);
         Self {
@@ -49,8 +46,7 @@ impl WriteQueue {
             limits,
             pause: FloodPause::default(),
             lagging: None,
-            used_reserve: 0,
-            reserve_by_share: VecMap::default(),
+            used_reserve: VecMap::default(),
             expired: 0,
         }
     }
@@ -91,7 +87,7 @@ impl WriteQueue {
         write.ticket = estimate(write, machine);
         let Some(LaggingSnapshot { reserve_bytes, .. }) = self.lagging else { return };
         let WriteTicket { cost, class, .. } = write.ticket;
-        if write.request.command().is_some_and(|command| command.is_cleanup) {
+        if write.request.command().is_some_and(|command| command.is_light) {
             // Without a reserve, the writes in flight wait for the disks too, and fill the window.
             if reserve_bytes == 0 && class != WriteClass::Large {
                 write.ticket.class = WriteClass::Urgent;
@@ -101,11 +97,10 @@ impl WriteQueue {
         // The margin is for the key of a small value, and for a fence or an ack.
         let is_small = cost <= 2 * SMALL_WRITE_BYTES;
         // A share gets half of what the others have left, so an import cannot use it all.
-        let share = (write.share.clone(), write.response.holder.is_some());
-        let own = self.reserve_by_share.get(&share).unwrap_or(&0);
-        if is_small && self.used_reserve + own < reserve_bytes {
-            self.used_reserve += cost as u64;
-            *self.reserve_by_share.get_or_default(share) += cost as u64;
+        let share = Share::of(write);
+        let own = self.used_reserve.get(&share).unwrap_or(&0);
+        if is_small && self.used_reserve.values().sum::<u64>() + own < reserve_bytes {
+            *self.used_reserve.get_or_default(share) += cost as u64;
         } else {
             write.ticket.class = WriteClass::Held;
             write.was_held = true;
@@ -167,8 +162,7 @@ impl WriteQueue {
         let lagging = core.lagging_snapshot();
         if self.lagging != lagging {
             self.lagging = lagging;
-            self.used_reserve = 0;
-            self.reserve_by_share = VecMap::default();
+            self.used_reserve = VecMap::default();
             for mut write in self.gate.remove_where(|_| true) {
                 self.classify(&mut write, core.machine());
                 self.gate.push(write);

@@ -20,6 +20,8 @@ mod read_set;
 mod tests;
 mod transaction;
 mod turn;
+#[cfg(feature = "serde")]
+pub(super) mod update;
 mod view;
 
 use std::fmt;
@@ -169,6 +171,19 @@ struct TransactOptions {
     is_blocking: bool,
 }
 
+impl TransactOptions {
+    fn shared() -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self {
+            isolation: Isolation::default(),
+            max_attempts: MAX_ATTEMPTS,
+            skips_reserved: true,
+            fences_reads: true,
+            timeout: None,
+            is_blocking: false,
+        }))
+    }
+}
+
 /// The response to a [`Transact`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -195,14 +210,7 @@ where
     F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     E: From<Error>,
 {
-    let options = Arc::new(Mutex::new(TransactOptions {
-        isolation: Isolation::default(),
-        max_attempts: MAX_ATTEMPTS,
-        skips_reserved: true,
-        fences_reads: true,
-        timeout: None,
-        is_blocking: false,
-    }));
+    let options = TransactOptions::shared();
     let attempts = {
         let store = store.clone();
         let options = Arc::clone(&options);
@@ -219,7 +227,7 @@ where
 async fn run_attempts<F, T, E>(
     store: &Store,
     options: &Mutex<TransactOptions>,
-    turn: &mut CallTurn<'_>,
+    turn: &mut CallTurn,
     body: F,
 ) -> Result<TransactResponse<T>, E>
 where
@@ -270,9 +278,12 @@ where
         }
         has_conflicted = true;
     }
+    Err(conflict_error(max_attempts).into())
+}
 
+fn conflict_error(max_attempts: u32) -> Error {
     let text = format!("all attempts conflicted with other writes (limit {max_attempts})");
-    Err(Error::new(ErrorKind::Conflict, text).into())
+    Error::new(ErrorKind::Conflict, text)
 }
 
 /// Runs the transaction that checks the reads of an attempt and applies its writes.
@@ -308,13 +319,6 @@ where
     /// [`RangeRead::include_reserved`](crate::kv::RangeRead::include_reserved).
     pub fn include_reserved(self) -> Self {
         self.options.lock().skips_reserved = false;
-        self
-    }
-
-    /// Makes an attempt that writes nothing a plain read, also through a fenced handle.
-    #[cfg(feature = "serde")]
-    pub(super) fn fencing_only_writes(self) -> Self {
-        self.options.lock().fences_reads = false;
         self
     }
 

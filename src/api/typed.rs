@@ -16,6 +16,7 @@ mod redact;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod update;
 mod watch;
 
 use std::borrow::{Borrow, Cow};

@@ -1,7 +1,11 @@
 //! The state that all handles of one node or client share.
 
-use std::sync::Arc;
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::lag::LagState;
 use super::leaderships::Leaderships;
@@ -21,6 +25,9 @@ pub struct CallerState {
     pub leaderships: Arc<Leaderships>,
     /// How long the latest commit of a call of `transact` has taken.
     pub commit_time: Mutex<Duration>,
+    /// The chain of each key that has running calls of `update`. Its type belongs to `api`.
+    #[cfg_attr(not(feature = "serde"), expect(dead_code, reason = "only typed handles update"))]
+    pub update_chains: Mutex<BTreeMap<Bytes, Weak<dyn Any + Send + Sync>>>,
     pub lag: Mutex<LagState>,
     /// The last result of [`unique_number`](Self::unique_number).
     last_number: AtomicU64,

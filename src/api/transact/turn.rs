@@ -16,24 +16,25 @@ use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Attempt, Command, EncodedCommand, QueuedKeys, Restriction, Turn};
 
 /// The place of one call in the queues of its keys. Dropping it passes the turn on.
-pub(super) struct CallTurn<'a> {
-    store: &'a Store,
+pub(super) struct CallTurn {
+    store: Store,
     /// The latest attempt.
     attempt: Attempt,
     /// Whether an attempt has put the call into the queues, and no later one has removed it.
-    is_queued: bool,
+    pub(super) is_queued: bool,
     /// When an attempt was submitted whose outcome is not known.
     submitted_at: Option<Instant>,
     /// Whether the call has a result. Otherwise its caller has dropped it.
     pub(super) has_ended: bool,
 }
 
-impl<'a> CallTurn<'a> {
-    pub(super) fn new(store: &'a Store) -> Self {
+impl CallTurn {
+    pub(super) fn new(store: &Store) -> Self {
         let info = store.info();
         let process = info.client.unwrap_or(info.member.get());
         let call = XxHash3_64::oneshot_with_seed(process, &store.unique_tag().to_le_bytes());
         let attempt = Attempt { call, duration: Duration::ZERO, keys: QueuedKeys::None };
+        let store = store.clone();
         Self { store, attempt, is_queued: false, submitted_at: None, has_ended: false }
     }
 
@@ -65,14 +66,12 @@ impl<'a> CallTurn<'a> {
     /// Waits until the call has the turn, but at most for `timeout` unless its member defers it.
     ///
     /// The box keeps the future of a call without conflicts small.
-    pub(super) fn wait(&self, timeout: Option<Duration>) -> BoxFuture<'_, Result<()>> {
+    pub(super) fn wait(&self, timeout: Option<Duration>) -> BoxFuture<'static, Result<()>> {
+        let store = self.is_queued.then(|| self.store.clone());
+        let Attempt { call, duration, .. } = self.attempt;
         Box::pin(async move {
-            if !self.is_queued {
-                return Ok(());
-            }
-            let store = self.store;
+            let Some(store) = &store else { return Ok(()) };
             let timeout = timeout.unwrap_or_else(|| store.backend().default_timeout());
-            let Attempt { call, duration, .. } = self.attempt;
             loop {
                 let request = wait::KeyTurn { client: Bytes::new(), call };
                 let turn = pin!(async { store.start(request, Duration::MAX)?.await });
@@ -99,7 +98,7 @@ impl<'a> CallTurn<'a> {
     }
 }
 
-impl Drop for CallTurn<'_> {
+impl Drop for CallTurn {
     fn drop(&mut self) {
         if !self.is_queued && self.submitted_at.is_none() {
             return;

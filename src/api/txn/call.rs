@@ -55,14 +55,6 @@ impl TxnRequest {
         freshness: Freshness,
         timeout: Option<Duration>,
     ) -> Self {
-        fn call<M: Method>(store: &Store, method: M, timeout: Option<Duration>) -> MethodCall<M> {
-            let mut call = MethodCall::new(store, method);
-            if let Some(timeout) = timeout {
-                call.set_timeout(timeout);
-            }
-            call
-        }
-
         let max_ops = store.backend_limits().max_txn_ops;
         let txn = txn.and_then(|txn| txn.check(max_ops, store.scope().prefix_len()).map(|()| txn));
         match txn {
@@ -80,6 +72,17 @@ impl TxnRequest {
                 Self::Write(call(store, TxnMethod { txn, deadline: None, attempt: None }, timeout))
             }
         }
+    }
+
+    /// Creates a write even if `txn` only reads, so that it runs after the writes before it.
+    #[cfg(feature = "serde")]
+    pub(in crate::api) fn logged(
+        store: &Store,
+        txn: TxnCommand,
+        timeout: Option<Duration>,
+    ) -> Self {
+        let method = TxnMethod { txn: Ok(txn), deadline: None, attempt: None };
+        Self::Write(call(store, method, timeout))
     }
 
     /// Marks a write as an attempt of a call of `transact`. A read does not call `attempt`.
@@ -102,6 +105,14 @@ impl TxnRequest {
             Self::Write(call) => call.poll(context),
         }
     }
+}
+
+fn call<M: Method>(store: &Store, method: M, timeout: Option<Duration>) -> MethodCall<M> {
+    let mut call = MethodCall::new(store, method);
+    if let Some(timeout) = timeout {
+        call.set_timeout(timeout);
+    }
+    call
 }
 
 impl TxnCall {

@@ -6,9 +6,10 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 
-use super::{Codec, Json, TypedStore, edited, encode, undecodable};
+use super::update::{decode_stored, edit_value};
+use super::{Codec, Json, TypedStore, edited, encode};
 use crate::api::transact::TransactionView;
-use crate::api::{Transact, TransactResponse, Transaction, TransactionRange};
+use crate::api::{Transaction, TransactionRange};
 use crate::base::ids::LeaseId;
 use crate::error::Result;
 use crate::mvcc::{IntoBytes, KeyRange};
@@ -84,48 +85,6 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     pub fn within<'t>(&'t self, tx: &'t Transaction) -> TypedTransaction<'t, T, C> {
         let view = TransactionView::new(tx, &self.store);
         TypedTransaction { view, codec: self.codec(), values: PhantomData }
-    }
-
-    /// Changes the value of a key atomically. The response has the new value.
-    ///
-    /// This is a [transaction](Transact) on one key, so `change` runs again after a conflict. The
-    /// write is an [edit](Self#edits), and the key keeps its lease. If the key does not exist,
-    /// `change` does not run, and the value in the response is `None`.
-    ///
-    /// If the edit changes nothing in the stored bytes, the call is only a linearizable read, and
-    /// no watcher wakes. It then fails with [`Lost`](crate::ErrorKind::Lost) only if this process
-    /// already knows that the fence of the handle is lost. With [`Json`], a new order of a map or a
-    /// `HashSet` is no change, but the first update of a record stores its missing defaults.
-    ///
-    /// To refuse a change with an error, or to return something else, use this handle
-    /// [`within`](Self::within) a transaction.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`Transact`], of [`TypedTransaction::get`] and of [`TypedTransaction::put`].
-    ///
-    /// ```
-    /// # futures_executor::block_on(async {
-    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
-    /// let stock = store.typed::<u32>();
-    /// stock.put("shoes", 3).await?;
-    ///
-    /// assert_eq!(stock.update("shoes", |left| *left += 10).await?.value, Some(13));
-    /// assert_eq!(stock.update("hats", |left| *left += 10).await?.value, None);
-    /// # Ok::<(), quorate::Error>(()) }).unwrap();
-    /// ```
-    #[doc(alias("modify", "patch"))]
-    pub fn update<K: IntoBytes, F: FnOnce(&mut T) + Clone>(
-        &self,
-        key: K,
-        change: F,
-    ) -> Transact<impl Future<Output = Result<TransactResponse<Option<T>>>> + use<T, C, K, F>> {
-        let key = key.into_bytes();
-        let records = self.clone();
-        let update = self
-            .store
-            .transact(async move |tx| tx.typed_with(records.codec()).update(key, change).await);
-        update.fencing_only_writes()
     }
 }
 
@@ -234,17 +193,15 @@ impl<'t, T, C: Codec<T>> TypedTransaction<'t, T, C> {
     ) -> Result<Option<T>> {
         let key = key.into_bytes();
         let Some(stored) = self.view.get(key.clone()).await? else { return Ok(None) };
-        let mut value = decode(self.view, self.codec, key.clone(), stored.clone())?;
-        // The stored bytes are no basis, because equal values can have different bytes.
-        let read = self.codec.encode(&value).ok();
-        change(&mut value);
-        let new = encode(self.codec, &value)?;
-        let recode = self.codec.json_recode();
-        let new = edited(recode, self.view.store, &key, &stored, read.as_deref(), new);
-        if new != stored {
+        let value = decode(self.view, self.codec, key.clone(), stored.clone())?;
+        let edit = edit_value(self.view.store, self.codec, &key, &stored, value, |value| {
+            change(value);
+            Result::<()>::Ok(())
+        })?;
+        if let Some(new) = edit.write {
             self.view.put_keeping_lease(key, new).await?;
         }
-        Ok(Some(value))
+        Ok(Some(edit.result))
     }
 
     fn encode_put(&self, key: &Bytes, value: &T) -> Result<Bytes> {
@@ -262,9 +219,7 @@ fn decode<T>(
     key: Bytes,
     bytes: Bytes,
 ) -> Result<T> {
-    let value = codec.decode(&bytes).map_err(|cause| {
-        undecodable(format_args!("the value of \"{}\"", key.escape_ascii()), cause)
-    })?;
+    let value = decode_stored(codec, &key, &bytes)?;
     view.note_read_as(typeid::of::<T>(), key, bytes);
     Ok(value)
 }

@@ -1,6 +1,7 @@
 //! Many calls of `transact` that write the same keys.
 
 mod overload;
+mod updates;
 
 use std::future::pending;
 use std::num::NonZeroU32;
@@ -82,6 +83,8 @@ struct Counting {
 #[derive(Clone, Copy)]
 enum Guarding {
     Transact,
+    /// `update` of `k`, which must exist.
+    Update,
     /// The fastest use of a lock: a serializable read, and a write together with the release.
     Lock,
 }
@@ -122,6 +125,10 @@ impl Counting {
                     }
                     Ok(())
                 });
+                Ok(call.max_attempts(self.max_attempts).timeout(self.timeout).await?.attempts)
+            }
+            Guarding::Update => {
+                let call = store.typed::<u64>().update("k", |count| *count += 1);
                 Ok(call.max_attempts(self.max_attempts).timeout(self.timeout).await?.attempts)
             }
             Guarding::Lock => {

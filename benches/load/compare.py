@@ -17,7 +17,8 @@ import statistics
 import sys
 
 KEY_FIELDS = ("members", "standbys", "network", "tls", "rtt_ms", "sync_ms", "via", "workload",
-              "rest_ms", "concurrency", "watchers", "offered_puts_per_s")
+              "rest_ms", "work_ms", "value_bytes", "concurrency", "rate", "watchers",
+              "offered_puts_per_s")
 TITLES = {
     "p50_us": "p50 µs",
     "p99_us": "p99 µs",
@@ -66,7 +67,7 @@ def undisturbed(lines, others):
 def read(files):
     """Returns the records by measurement and program, and the names of the programs.
 
-    Different kinds of callers count as different programs.
+    Different kinds of callers, and different methods, count as different programs.
     """
     table, peers = {}, []
     for name in files:
@@ -78,6 +79,8 @@ def read(files):
                 peer = record["peer"]
                 if record.get("callers", "tasks") != "tasks":
                     peer += " " + record["callers"]
+                if record.get("method"):
+                    peer += " " + record["method"]
                 if record.get("streams"):
                     peer += f" on {record['streams']} streams"
                 if record.get("writers"):
@@ -124,7 +127,7 @@ def main():
             row.append(median_of(selected, "ops_per_s")[0] + mark)
             row += [median_of(selected, field)[0] for field in fields]
             for baseline in baselines:
-                is_ratio = peer.startswith(OURS) and figures[baseline] and middle
+                is_ratio = peer.startswith(OURS) and figures[baseline] and middle is not None
                 row.append(f"**{middle / figures[baseline]:.2f}×**" if is_ratio else "")
             print("| " + " | ".join(row) + " |")
             errors = sum(line.get("errors", 0) for line in by_peer[peer])

@@ -158,12 +158,13 @@ func (c *cluster) fillOnce() {
 	}
 }
 
-// fill writes count keys, in transactions of 100 puts.
+// fill writes count keys, in transactions that stay below etcd's limits of 128 puts and 1.5 MiB.
 func (c *cluster) fill(count int, key func(int) string) {
 	value := newValue()
-	forEach((count+99)/100, 16, func(batch int) {
+	size := min(100, max(1, (1<<20)/(len(value)+len(key(0)))))
+	forEach((count+size-1)/size, 16, func(batch int) {
 		var puts []clientv3.Op
-		for number := batch * 100; number < min(count, batch*100+100); number++ {
+		for number := batch * size; number < min(count, (batch+1)*size); number++ {
 			puts = append(puts, clientv3.OpPut(key(number), value))
 		}
 		must(c.client.Txn(ctx).Then(puts...).Commit())

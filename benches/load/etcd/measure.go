@@ -148,7 +148,7 @@ func startMeter() meter {
 	return meter{time.Now(), own, busy / 100, ticks[7] / 100}
 }
 
-// print prints a line of JSON. Each duration in latencies counts as an operation.
+// print prints a line of JSON. Each duration in latencies is an operation, unless more has "ops".
 func (m meter) print(name string, callers int, latencies histogram, elapsed time.Duration, more fields) {
 	now := startMeter()
 	total, own := now.begun.Sub(m.begun).Seconds(), now.own-m.own
@@ -157,17 +157,22 @@ func (m meter) print(name string, callers int, latencies histogram, elapsed time
 		"concurrency": callers, "value_bytes": *valueBytes, "network": "tcp", "tls": false,
 		"rss_mb":  numbersIn("/proc/self/statm", 1, 1)[0] * float64(os.Getpagesize()) / (1 << 20),
 		"own_cpu": own / total, "others_cpu": (now.busy - m.busy - own) / total,
-		"steal_cpu": (now.steal - m.steal) / total,
+		"steal_cpu": (now.steal - m.steal) / total, "ops": 0, "ops_per_s": 0,
 	}
 	if *via != "leader" {
 		line["via"] = *via
 	}
-	for name, value := range map[string]float64{"rtt_ms": *roundTripMs, "sync_ms": *syncMs, "rest_ms": *restMs} {
+	times := map[string]float64{"rtt_ms": *roundTripMs, "sync_ms": *syncMs, "rest_ms": *restMs, "work_ms": *workMs}
+	for name, value := range times {
 		if value > 0 {
 			line[name] = value
 		}
 	}
-	if count := latencies.TotalCount(); count > 0 {
+	count := latencies.TotalCount()
+	if ops, ok := more["ops"].(int64); ok {
+		count = ops
+	}
+	if count > 0 {
 		perSecond := float64(count) / elapsed.Seconds()
 		maps.Copy(line, fields{
 			"ops": count, "ops_per_s": perSecond, "cpu_us_per_op": own / total / perSecond * 1e6,

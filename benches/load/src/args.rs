@@ -8,8 +8,8 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
 use quorate::Config;
 
-use crate::counter::CounterLoad;
 use crate::locks::cycles::CycleLoad;
+use crate::requests::RequestLoad;
 use crate::rest::snapshot_log_bytes;
 use crate::single_calls::SingleCall;
 
@@ -18,7 +18,8 @@ Workloads:
   put get-lin get-ser get-under-writes range count txn-cas transact delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   watch-late cache-read group-join group-join-kept records
-  hot-counter hot-counter-burst hot-counter-locked overload
+  hot-counter hot-counter-burst hot-counter-locked hot-record hot-semaphore
+  overload overload-lock overload-rw-lock overload-semaphore
   acquire release next-invoice campaign lock-pass (with --via followers)
   long-delete lease lease-expiry idle-sessions mutex jobs idle-jobs failover
   lock-cycle lock-try lock-write lock-release-write one-lock-write one-lock-release-write
@@ -29,7 +30,7 @@ Workloads:
   noisy (with --features tcp)
   sick-leader (with --features tcp --members 3 --network processes --via followers)
   with --via clients: put get-lin mutex jobs idle-clients idle-sessions failover soak
-    hot-counter to overload, and lock-cycle to one-lock-release-write";
+    hot-counter to overload-semaphore, and lock-cycle to one-lock-release-write";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
 #[derive(Clone, Debug, Parser)]
@@ -60,7 +61,7 @@ pub(crate) struct LoadOptions {
     /// The duration of the Raft leader's syncs in the workload `sick-leader`
     #[arg(long = "sick-sync-ms", value_name = "MS", default_value = "1200", value_parser = millis)]
     pub(crate) sick_sync_time: Duration,
-    /// The time for which a call of the hot counter waits between its read and its write
+    /// The time for which a hot counter or an overload waits between its read and its write
     #[arg(long = "work-ms", value_name = "MS", default_value = "0", value_parser = millis)]
     pub(crate) work: Duration,
     /// The numbers of concurrent callers [default: depends on the workload]
@@ -250,7 +251,8 @@ pub(crate) enum MemberChoice {
     Leader,
     /// One follower that votes
     Follower,
-    /// A client of one follower, with --rtt-ms on its link too. Only for single calls, without TLS
+    /// A client of one follower, with --rtt-ms on its link too. Only for single calls, records
+    /// and watchers, without TLS
     FollowerClient,
     /// All followers that vote, in turn
     Followers,
@@ -330,18 +332,38 @@ impl LoadOptions {
                 return Err("sick-leader runs alone, and requires --features tcp, --members 3, \
                             --network processes and --via followers");
             }
-        } else if self.networks.contains(&NetworkKind::Processes)
-            && (self.via != MemberChoice::Leader || self.workloads.iter().any(needs_followers))
-        {
-            return Err("--network processes supports only workloads that use the leader");
+        } else if self.networks.contains(&NetworkKind::Processes) {
+            let are_requests = self.workloads.iter().all(|name| RequestLoad::named(name).is_some());
+            let is_supported = match self.via {
+                MemberChoice::Leader => !self.workloads.iter().any(needs_followers),
+                MemberChoice::Follower | MemberChoice::Followers | MemberChoice::All => {
+                    are_requests && self.standbys == 0
+                }
+                MemberChoice::FollowerClient | MemberChoice::Standby | MemberChoice::Clients => {
+                    false
+                }
+            };
+            if !is_supported {
+                return Err(
+                    "--network processes supports only workloads that use the leader, and \
+                            hot counters and overloads without standbys",
+                );
+            }
         }
-        let is_single_call = |name: &String| name == "records" || SingleCall::named(name).is_some();
+        let can_use_client = |name: &String| {
+            ["records", "watch-same", "watch-distinct"].contains(&name.trim_end_matches("-paced"))
+                || SingleCall::named(name).is_some()
+        };
         if self.via == MemberChoice::FollowerClient
-            && !(cfg!(feature = "tcp") && self.workloads.iter().all(is_single_call))
+            && !(cfg!(feature = "tcp") && self.workloads.iter().all(can_use_client))
         {
             return Err(
-                "--via follower-client requires --features tcp, and single calls or records",
+                "--via follower-client requires --features tcp, and single calls, records \
+                        or watchers",
             );
+        }
+        if !self.work.is_zero() && self.workloads.iter().any(|name| name == "hot-record") {
+            return Err("hot-record excludes --work-ms, because an update cannot wait");
         }
         let has_clients = self.via == MemberChoice::Clients;
         if has_clients && !cfg!(feature = "tcp") {
@@ -356,9 +378,7 @@ impl LoadOptions {
             return Err("--etcd requires --via clients");
         }
         let needs_tls = |name: &String| {
-            !["jobs", crate::overload::WORKLOAD].contains(&name.as_str())
-                && CycleLoad::named(name).is_none()
-                && CounterLoad::named(name).is_none()
+            name != "jobs" && CycleLoad::named(name).is_none() && RequestLoad::named(name).is_none()
         };
         if has_clients && self.without_tls && self.workloads.iter().any(needs_tls) {
             return Err("--via clients --without-tls supports only jobs, hot counters and cycles");
@@ -402,6 +422,13 @@ impl LoadOptions {
             return Err("--interval must be greater than 0");
         }
         Ok(())
+    }
+
+    /// Returns whether no member runs in this process.
+    #[cfg(feature = "tcp")]
+    pub(crate) fn has_only_remote_members(&self) -> bool {
+        self.via == MemberChoice::Clients
+            || (self.network == NetworkKind::Processes && self.via != MemberChoice::Leader)
     }
 
     /// Returns whether a part of the workload `rest` runs.

@@ -14,11 +14,11 @@ use crate::callers::{CallerResults, Callers, FILLERS, LoadCaller, LoadWorkload, 
 use crate::callers::{create_callers, fill, merge_results};
 use crate::cluster::LoadCluster;
 use crate::compare_and_set::{ContendedKey, ContendedTransact, OwnKeys, OwnKeysTransact};
-use crate::counter::CounterLoad;
 use crate::histogram::LatencyHistogram;
 use crate::locks::cycles::CycleLoad;
 use crate::pacer::Pacer;
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
+use crate::requests::RequestLoad;
 use crate::single_calls::SingleCall;
 use crate::steals::{PeriodUnion, StealDetector};
 use crate::waiting::WaitingLoad;
@@ -72,11 +72,8 @@ impl Bench {
         if let Some(load) = CycleLoad::named(workload) {
             return self.lock_cycles(workload, load);
         }
-        if workload == crate::overload::WORKLOAD {
-            return crate::overload::measure(&self.options, &self.cluster.stores()?);
-        }
-        if let Some(load) = CounterLoad::named(workload) {
-            return self.hot_counter(workload, load);
+        if let Some(load) = RequestLoad::named(workload) {
+            return self.requests(workload, load);
         }
         if let Some(call) = SingleCall::named(workload) {
             return self.single_calls(workload, call);
@@ -376,14 +373,9 @@ impl Bench {
             for writers in writing.iter().copied() {
                 for _ in 0..self.options.repeat {
                     for streams in self.options.streams.iter().copied() {
-                        self.watch(WatchPlan {
-                            workload,
-                            is_same_key,
-                            watchers,
-                            streams,
-                            writers,
-                            rate,
-                        })?;
+                        let plan =
+                            WatchPlan { workload, is_same_key, watchers, streams, writers, rate };
+                        self.with_chosen_stores(|stores| self.watch(plan, stores))?;
                     }
                 }
             }

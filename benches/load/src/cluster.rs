@@ -345,8 +345,11 @@ impl LoadCluster {
         let node = &self.nodes[follower.ok_or("--via selects no member: increase --members")?];
         let listener =
             quorate_tcp::serve_clients_without_tls(node, "127.0.0.1:0", quorate::Access::all())?;
-        let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-        crate::delays::proxy::start(&address, listener.local_addr(), self.options.round_trip)?;
+        let mut address = listener.local_addr().to_string();
+        if !self.options.round_trip.is_zero() {
+            address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+            crate::delays::proxy::start(&address, listener.local_addr(), self.options.round_trip)?;
+        }
         Ok((listener, quorate_tcp::connect_without_tls([address]).wait()?))
     }
 

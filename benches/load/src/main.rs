@@ -50,6 +50,7 @@
 //!
 //! With `--network processes`, this process contains the leader and the callers, and each follower
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.
+//! Hot counters and overloads can also have callers in the other members: see `clients/counter.rs`.
 //! `--via clients` has its own workloads, which `clients/mod.rs` describes. `rest.rs` and `soak.rs`
 //! describe the workloads that measure memory and disk use. `clients/noisy.rs` describes `noisy`,
 //! and `jobs.rs` describes `jobs` and `idle-jobs`. `waiting.rs` describes the workloads in which
@@ -79,6 +80,7 @@ mod counter;
 mod delays;
 mod disk;
 mod failover;
+mod handlers;
 #[cfg(feature = "tcp")]
 mod heap;
 mod histogram;
@@ -95,6 +97,7 @@ mod pacer;
 mod processes;
 mod records;
 mod report;
+mod requests;
 mod rest;
 #[cfg(feature = "tcp")]
 mod sick_leader;
@@ -169,7 +172,9 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
             #[cfg(feature = "tcp")]
             clients::OFFENDER_WORKLOAD => clients::run_offenders()?,
             #[cfg(feature = "tcp")]
-            name if name == "noisy" || options.via == args::MemberChoice::Clients => {
+            clients::HOST_WORKLOAD => clients::run_host(options)?,
+            #[cfg(feature = "tcp")]
+            name if name == "noisy" || options.has_only_remote_members() => {
                 clients::measure(workload, options)?;
             }
             "rest" => rest::measure(options)?,

@@ -55,7 +55,7 @@ impl Bench {
             let puts = numbers.iter().map(|&number| tasks.put(key(number), task(number)));
             tasks.store().txn().then(Vec::from_iter(puts)).wait()?;
         }
-        self.with_single_caller(|stores| {
+        self.with_chosen_stores(|stores| {
             let store = &stores[0];
             let tasks = store.scoped("tasks/").typed::<Task>();
             self.time_record_calls(store, &tasks, count)?;

@@ -48,9 +48,10 @@ impl ResultRecord {
         self.set_millis("sync_ms", options.sync_time);
     }
 
-    /// Adds the network, and where and how the callers run.
+    /// Adds the network, the size of values, and where and how the callers run.
     pub(crate) fn set_arrangement(&mut self, options: &LoadOptions) {
         self.set_network(options);
+        self.set("value_bytes", options.value_bytes);
         self.set("callers", option_value(&options.callers));
         if options.via != MemberChoice::Leader {
             self.set("via", option_value(&options.via));
@@ -123,7 +124,6 @@ impl Meter {
         record.set("members", cluster.members());
         record.set("workload", summary.workload);
         record.set("concurrency", summary.concurrency);
-        record.set("value_bytes", options.value_bytes);
         record.set("keys", options.keys);
         record.set("secs", elapsed);
         record.set("ops", summary.ops);

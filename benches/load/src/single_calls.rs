@@ -21,7 +21,6 @@ use quorate::{KeyValue, Op, Store};
 
 use crate::BoxResult;
 use crate::bench::Bench;
-use crate::counter::decode;
 use crate::histogram::LatencyHistogram;
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
 
@@ -75,11 +74,11 @@ impl<T> StartedCall<T> {
 
 impl Bench {
     pub(crate) fn single_calls(&self, name: &str, call: SingleCall) -> BoxResult<()> {
-        self.with_single_caller(|stores| self.measure_call(name, call, stores))
+        self.with_chosen_stores(|stores| self.measure_call(name, call, stores))
     }
 
     /// Runs `measure` with the stores that `--via` selects, which can be a client of a follower.
-    pub(crate) fn with_single_caller(
+    pub(crate) fn with_chosen_stores(
         &self,
         measure: impl FnOnce(&[Store]) -> BoxResult<()>,
     ) -> BoxResult<()> {
@@ -206,6 +205,10 @@ async fn next_invoice(store: Store) -> quorate::Result<()> {
     let number = decode(last.kv.as_ref().map(KeyValue::value)) + 1;
     guard.release().then(Op::put(CUSTOMER, number.to_be_bytes().to_vec())).await?;
     Ok(())
+}
+
+fn decode(value: Option<&[u8]>) -> u64 {
+    value.and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 async fn campaign(store: Store) -> quorate::Result<Leadership> {

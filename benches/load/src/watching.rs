@@ -366,8 +366,11 @@ fn start_watchers(plan: &WatchPlan, stores: &[Store]) -> BoxResult<Vec<EventSour
 
 impl Bench {
     /// Runs one measurement of watchers during writes, and prints its results.
-    pub(crate) fn watch(&self, plan: WatchPlan) -> BoxResult<()> {
-        let stores = self.cluster.stores()?;
+    pub(crate) fn watch(&self, plan: WatchPlan, stores: &[Store]) -> BoxResult<()> {
+        // Without this read, a watcher could begin with the writes of an earlier measurement.
+        for store in stores {
+            store.get(SHARED_KEY).wait()?;
+        }
         let store = |position: usize| stores.get(position % stores.len().max(1)).ok_or("no member");
         let epoch = Instant::now();
         // Allow 200 ms for the watchers to start. Even 1,000 watchers need much less time.
@@ -377,7 +380,7 @@ impl Bench {
         let to = nanos(lead_time + self.options.span);
         let state =
             Arc::new(MeasurementState { plan, epoch, from, to, received: AtomicU64::new(0) });
-        let sources = start_watchers(&plan, &stores)?;
+        let sources = start_watchers(&plan, stores)?;
         let cancellers: Vec<_> = sources.iter().filter_map(EventSource::canceller).collect();
         let seen = start_consumers(&self.callers, sources, &state);
         let writer = |at: usize| -> BoxResult<TimedWriter> {

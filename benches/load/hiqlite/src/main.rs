@@ -159,6 +159,7 @@ async fn main() -> Result<()> {
                 "peer": if options.sync { "hiqlite with sync" } else { "hiqlite" },
                 "workload": workload.to_possible_value().context("a hidden workload")?.get_name(),
                 "members": options.members,
+                "value_bytes": VALUE.len(),
                 "network": "tcp",
                 "tls": false,
                 "concurrency": callers,

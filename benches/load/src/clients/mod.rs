@@ -7,7 +7,7 @@
 //! - `mutex`: 16 callers hand one lock over. Each has its own connection.
 //! - `jobs`: `jobs.rs` describes it. etcd has no job queue.
 //! - `lock-cycle` and the other cycles of locks: `locks.rs` describes them. Only quorate runs them.
-//! - `hot-counter` and its variants: `counter.rs` describes them. Only quorate runs them.
+//! - `hot-counter`, `overload` and their variants: see `counter.rs`. Only quorate runs them.
 //! - `idle-sessions`: `idle.rs` describes it. Only quorate runs it.
 //! - `failover`: a member or a client fails. `failover.rs` describes it.
 //! - `soak`: clients come and go for a long time. `soak.rs` describes it.
@@ -32,6 +32,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
+pub(crate) use self::counter::{HOST_WORKLOAD, run_host};
 pub(crate) use self::failover::{HOLDER_WORKLOAD, run_holder};
 pub(crate) use self::noisy::{OFFENDER_WORKLOAD, run_offenders};
 use self::servers::{ClientSettings, ServerCluster};
@@ -39,11 +40,11 @@ pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
 pub(crate) use self::soak::{VISITOR_WORKLOAD, run_visitor};
 use crate::BoxResult;
 use crate::args::LoadOptions;
-use crate::counter::CounterLoad;
 use crate::locks::cycles::CycleLoad;
 use crate::machine::{self, CpuTimes};
 use crate::processes::own_command;
 use crate::report::ResultRecord;
+use crate::requests::RequestLoad;
 
 /// The workload name that makes this program run as the process of the clients.
 pub(crate) const CLIENT_WORKLOAD: &str = "client-process";
@@ -74,8 +75,8 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
     if let Some(load) = CycleLoad::named(workload) {
         return locks::measure(workload, load, options);
     }
-    if CounterLoad::named(workload).is_some() || workload == crate::overload::WORKLOAD {
-        return counter::measure(workload, options);
+    if let Some(load) = RequestLoad::named(workload) {
+        return counter::measure(workload, load, options);
     }
     if workload == "idle-sessions" {
         let bench = ClientBench { options, etcd: None };

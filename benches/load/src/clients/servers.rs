@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 use quorate::{Access, Node, Store};
 use quorate_tcp::internals::TestAuthority;
 use quorate_tcp::{Tls, serve_clients_without_tls};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::ChildProcess;
+use super::counter::run_share;
 use super::failover::lead;
 use super::generator::print_time;
 use super::noisy::{OFFENDER_NAMES, run_bystander};
@@ -46,6 +48,7 @@ pub(super) struct ServerCluster {
 }
 
 /// What a client needs to connect to a [`ServerCluster`].
+#[derive(Serialize, Deserialize)]
 pub(super) struct ClientSettings {
     pub(super) addresses: Vec<String>,
     /// The authority of the members, the certificate of the clients, and its key.
@@ -56,6 +59,15 @@ impl ClientSettings {
     pub(super) fn tls(&self) -> io::Result<Tls> {
         let [authority, certificate, key] = &self.tls_files;
         Tls::from_pem_files(authority, certificate, key)
+    }
+
+    /// Connects a client of quorate to the first address only.
+    pub(super) fn connect(&self, options: &LoadOptions) -> BoxResult<Store> {
+        let addresses = [&self.addresses[0]];
+        if options.without_tls {
+            return Ok(quorate_tcp::connect_without_tls(addresses).wait()?);
+        }
+        Ok(quorate_tcp::connect(addresses, self.tls()?).wait()?)
     }
 }
 
@@ -140,12 +152,7 @@ impl ServerCluster {
 
     /// Connects a client of quorate in this process to one member.
     pub(super) fn connect(&self, options: &LoadOptions, at: usize) -> BoxResult<Store> {
-        let settings = self.client_settings(at);
-        let addresses = [&settings.addresses[0]];
-        if options.without_tls {
-            return Ok(quorate_tcp::connect_without_tls(addresses).wait()?);
-        }
-        Ok(quorate_tcp::connect(addresses, settings.tls()?).wait()?)
+        self.client_settings(at).connect(options)
     }
 
     /// Returns the settings of a client that starts at the member `first`.
@@ -234,6 +241,10 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
             println!("{}", run_bystander(&node.store(), &name, Duration::from_secs_f64(seconds)));
             continue;
         }
+        if let Some(share) = line.get("share") {
+            run_share(&node.store(), share)?;
+            continue;
+        }
         if line == "put" {
             node.store().put("probe", "x").wait()?;
             print_time();
@@ -272,7 +283,11 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
 /// Returns three lists of different local addresses.
 fn free_addresses(count: usize) -> io::Result<[Vec<String>; 3]> {
     // Outgoing connections use higher ports, and could take a port before its member binds it.
-    let mut free = (12_000..21_000).filter(|port| TcpListener::bind((HOST, *port)).is_ok());
+    let ports = 12_000..21_000;
+    // For the same reason, programs that run concurrently begin at different ports.
+    let skipped = std::process::id() as usize * 16 % ports.len();
+    let ports = ports.clone().skip(skipped).chain(ports.take(skipped));
+    let mut free = ports.filter(|port| TcpListener::bind((HOST, *port)).is_ok());
     let lists: [Vec<_>; 3] =
         [(); 3].map(|()| free.by_ref().take(count).map(|port| format!("{HOST}:{port}")).collect());
     if lists[2].len() == count { Ok(lists) } else { Err(io::Error::other("no free ports")) }

@@ -205,6 +205,12 @@ pub enum MemberMessage {
     },
     /// The format of all further frames has risen. From format 2 on.
     FormatRisen(Format),
+    /// The same `Page` for each of several watchers. From format 3 on.
+    SharedPage {
+        ids: Vec<u64>,
+        events: Vec<Event>,
+        next: Position,
+    },
 }
 
 impl_encode!(enum MemberMessage {
@@ -216,6 +222,7 @@ impl_encode!(enum MemberMessage {
     6: Reply { id, response },
     7: Page { id, events, next },
     8: FormatRisen(format),
+    9: SharedPage { ids, events, next },
 });
 
 /// What a client needs to choose ids itself, which saves it the wait for a commit.

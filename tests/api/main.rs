@@ -75,6 +75,7 @@ mod reserved_keys;
 mod schedules;
 mod searching;
 mod shards;
+mod shared_pages;
 mod slow_calls;
 mod startup;
 mod stored_files;

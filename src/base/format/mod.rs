@@ -58,7 +58,8 @@ impl Format {
     /// Format 2, in which a job keeps its start time, and workers offer their slots.
     pub(crate) const SECOND: Self = Self(2);
 
-    /// The format of this release. Format 3 changes limits of workers and clients.
+    /// The format of this release. Format 3 changes limits of workers and clients, and lets the
+    /// watchers of a client share a page.
     const NEWEST: Self = Self(3);
 
     /// Returns the format with this number, or `None` for 0.

@@ -464,6 +464,11 @@ impl ClientState {
             }
             MemberMessage::Reply { id, response } => self.lookups.on_reply(cx, id, response),
             MemberMessage::Page { id, events, next } => self.watchers.on_page(cx, id, events, next),
+            MemberMessage::SharedPage { ids, events, next } => {
+                for id in ids {
+                    self.watchers.on_page(cx, id, events.iter().cloned(), next);
+                }
+            }
         }
 
         // It is not too late to update the revision here: the responses above reach their callers

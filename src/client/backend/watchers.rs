@@ -189,7 +189,7 @@ impl ClientWatchers {
         &mut self,
         cx: &mut ClientContext,
         id: u64,
-        events: Vec<Event>,
+        events: impl IntoIterator<Item = Event>,
         next: Position,
     ) {
         let is_pulled = |entry: &&mut ClientWatcher| matches!(entry.pull, PullState::Pulled(_));

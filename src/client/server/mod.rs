@@ -6,6 +6,7 @@ mod greeting;
 mod hand_overs;
 mod link;
 mod lookups;
+mod page_merger;
 mod presence;
 mod relay;
 mod tasks;

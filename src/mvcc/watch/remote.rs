@@ -125,7 +125,11 @@ impl RemoteWatcher {
     ///
     /// Skips the events that the watcher has already received. Such events can arrive because a
     /// member resumes a watcher at the beginning of a revision.
-    pub fn on_page(&mut self, events: Vec<Event>, next: Position) -> Option<Waker> {
+    pub fn on_page(
+        &mut self,
+        events: impl IntoIterator<Item = Event>,
+        next: Position,
+    ) -> Option<Waker> {
         let is_new = |event: &Event| event.position() >= self.position;
         self.buffer.extend(events.into_iter().filter(is_new));
         self.position = self.position.max(next);

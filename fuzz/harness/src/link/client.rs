@@ -231,10 +231,11 @@ fn change(frame: Bytes, earlier: Option<Bytes>, input: &mut CaseReader<'_>) -> B
         }
         (1, MemberMessage::Page { id, .. } | MemberMessage::Reply { id, .. }) => *id = number,
         (1, MemberMessage::Written { sequence, .. }) => *sequence = number,
-        (2, MemberMessage::Page { next, .. }) => {
+        (1, MemberMessage::SharedPage { ids, .. }) => ids.push(number),
+        (2, MemberMessage::Page { next, .. } | MemberMessage::SharedPage { next, .. }) => {
             *next = (Revision::new(number), u32::try_from(input.number()).unwrap_or(u32::MAX));
         }
-        (_, MemberMessage::Page { events, .. }) => {
+        (_, MemberMessage::Page { events, .. } | MemberMessage::SharedPage { events, .. }) => {
             if let Some(MemberMessage::Page { events: others, .. }) = earlier {
                 events.extend(others);
             }

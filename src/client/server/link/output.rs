@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use super::{LinkStage, MAX_STEPS, MemberLink};
+use crate::base::format::Format;
 use crate::client::frame::{MemberFrame, MemberMessage};
 use crate::client::server::ServedClient;
 use crate::client::server::connected::ConnectedClient;
+use crate::client::server::page_merger::PageMerger;
+use crate::client::stream::MAX_UNSENT_BYTES;
 use crate::error::ErrorKind;
 use crate::mvcc::KeyValues;
 use crate::requests::Response;
@@ -74,6 +77,7 @@ impl MemberLink {
     }
 
     fn poll_watchers(&mut self) {
+        let mut pages = PageMerger::default();
         for _ in 0..self.watchers.ready().queued().min(MAX_STEPS) {
             if !self.stream.has_room() || self.is_page_waiting {
                 break;
@@ -86,7 +90,22 @@ impl MemberLink {
                 }
                 _ => 0,
             };
-            if bytes <= server.share_bytes() {
+            let is_within_share = bytes <= server.share_bytes();
+            let message = match message {
+                MemberMessage::Page { id, events, next }
+                    if is_within_share && self.format > Format::SECOND =>
+                {
+                    self.send_page(pages.add(id, events, next));
+                    // The page in the merger counts towards a memory budget like unsent output.
+                    if self.stream.unsent_bytes() + bytes >= MAX_UNSENT_BYTES {
+                        self.send_page(pages.take());
+                    }
+                    continue;
+                }
+                other => other,
+            };
+            self.send_page(pages.take());
+            if is_within_share {
                 self.send(message);
                 continue;
             }
@@ -96,6 +115,13 @@ impl MemberLink {
                 client.respond_with_reservation(bytes, std::future::ready(message)).await
             });
             self.poll_requests();
+        }
+        self.send_page(pages.take());
+    }
+
+    fn send_page(&mut self, page: Option<MemberMessage>) {
+        if let Some(page) = page {
+            self.send(page);
         }
     }
 

@@ -331,10 +331,12 @@ fn the_frames_of_a_member_match_their_fixture() {
         ..Limits::default()
     };
     let tombstone = Record::tombstone(&mut RecordPages::default(), b"key", (REVISION, 1));
-    let events = vec![
+    let events: Vec<crate::mvcc::Event> = vec![
         decoded(encoded(&(kv(), None::<KeyValue>))),
         decoded(encoded(&(KeyValue::new(tombstone), Some(kv())))),
     ];
+    let shared =
+        MemberMessage::SharedPage { ids: vec![1, 4], events: events.clone(), next: (REVISION, 2) };
     let mut messages = vec![
         MemberMessage::Welcome {
             format: Format::FIRST,
@@ -370,6 +372,7 @@ fn the_frames_of_a_member_match_their_fixture() {
     let handed = MemberMessage::Reply { id: 1, response: Response::Handed(Box::new(handed)) };
     let outdated = MemberMessage::Reply { id: 1, response: Response::Outdated(vec!["a".into()]) };
     assert_fixture_of(Format::SECOND, "member-frames", [risen, handed, outdated].map(encode));
+    assert_fixture_of(Format::SECOND.next(), "member-frames", [encode(shared)]);
     let wait = wait::HandOver { queue: "queue".into(), lease: LEASE, after: REVISION }.into();
     let version = crate::config::parse_version_setting("1.2.3").unwrap();
     let outdated = read::Outdated { version, names_clients: true, caller: None }.into();

@@ -178,7 +178,7 @@ fn recode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<S
 /// not know. A [`put`](Self::put) stores exactly its value, and so drops them. With [`Json`], these
 /// calls *edit* the stored record instead, and keep them:
 ///
-/// - [`update`](Self::update)
+/// - [`update`](Self::update), [`try_update`](Self::try_update) and [`upsert`](Self::upsert)
 /// - [`write_back`](Self::write_back)
 /// - in a transaction, a [put](TypedTransaction::put) of a key that the same attempt has read with
 ///   the same type

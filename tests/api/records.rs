@@ -18,6 +18,9 @@ test_both! {
     async:
     an_update_keeps_unknown_fields_and_the_lease,
     concurrent_updates_are_not_lost,
+    threads_and_tasks_draw_each_number_once,
+    a_function_can_wait_for_an_update_of_its_own_key,
+    an_upsert_creates_a_key_unless_its_function_refuses,
     an_update_writes_a_new_order_of_a_list_but_not_of_a_set,
     an_update_without_a_change_takes_no_log_entry,
     a_fenced_handle_writes_nothing_after_the_resignation,
@@ -71,6 +74,75 @@ async fn concurrent_updates_are_not_lost(via: Via) -> anyhow::Result<()> {
     let update = |store: &Store| store.typed::<Task>().update("7", |task| task.tries += 1);
     try_join_all(stores.iter().cycle().take(30).map(update)).await?;
     assert_eq!(stores[1].typed::<Task>().get("7").await?.unwrap().value.tries, 30);
+    Ok(())
+}
+
+/// HLP-35
+async fn threads_and_tasks_draw_each_number_once(via: Via) -> anyhow::Result<()> {
+    let (_cluster, stores) = via.open(3);
+    let mut callers = Vec::new();
+    for (caller, store) in stores.iter().cycle().take(24).enumerate() {
+        let numbers = store.typed::<u32>();
+        let draw = move || {
+            numbers.upsert("n", 0, None, |last| {
+                *last += 1;
+                Ok::<_, quorate::Error>(())
+            })
+        };
+        callers.push(if caller % 2 == 0 {
+            tokio::task::spawn_blocking(move || (0..20).map(|_| draw().wait()).collect())
+        } else {
+            tokio::spawn(async move { try_join_all((0..20).map(|_| draw())).await })
+        });
+    }
+    let mut drawn = Vec::new();
+    for caller in callers {
+        drawn.extend(caller.await??);
+    }
+    drawn.sort_by_key(|done| done.header.revision);
+    assert!(drawn.iter().map(|done| done.value).eq(1..=480));
+    Ok(())
+}
+
+/// HLP-39
+async fn a_function_can_wait_for_an_update_of_its_own_key(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let numbers = store.typed::<u32>();
+    numbers.put("n", 0).await?;
+    let nested = tokio::task::spawn_blocking(move || {
+        let update = numbers.update("n", |number| {
+            if *number == 0 {
+                numbers.update("n", |number| *number += 10).wait().unwrap();
+            }
+            *number += 1;
+        });
+        update.wait()
+    });
+    let done = nested.await??;
+    assert_eq!((done.value, done.attempts), (Some(11), 2));
+    Ok(())
+}
+
+/// HLP-40
+async fn an_upsert_creates_a_key_unless_its_function_refuses(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let store = store.scoped("app/");
+    let numbers = store.typed::<u32>();
+    let keep = |_: &mut u32| Ok::<_, quorate::Error>(());
+    let minute = Some(Duration::from_secs(60));
+    for (key, ttl, later_ttl) in [("lasting", None, minute), ("expiring", minute, None)] {
+        let refused = numbers.upsert(key, 7, ttl, |number| anyhow::bail!("refused {number}"));
+        assert_eq!(refused.await.unwrap_err().to_string(), "refused 7");
+        assert_eq!(store.get(key).await?.kv, None);
+
+        assert_eq!(numbers.upsert(key, 7, ttl, keep).await?.value, 7);
+        assert_eq!(numbers.upsert(key, 8, later_ttl, keep).await?.value, 7);
+        let kv = store.get(key).await?.kv.unwrap();
+        assert_eq!((kv.version(), kv.lease().is_some()), (1, ttl.is_some()));
+    }
+    let endless = numbers.upsert("lasting", 7, Some(Duration::MAX), keep);
+    assert!(endless.await.unwrap_err().is_invalid());
+    assert!(numbers.upsert("", 7, None, keep).await.unwrap_err().is_invalid());
     Ok(())
 }
 

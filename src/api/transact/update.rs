@@ -1,14 +1,16 @@
 //! Updates of one key by a synchronous function. The waiting calls of a process commit together.
 //!
-//! Each call runs its function on its own task, on the result of the previous call in the
-//! chain (`chain.rs`), and submits its own entry through its own handle. The entry is conditional on
-//! the value that the function has seen. So safety never depends on the chain, which only makes the
-//! conditions likely to hold: entries may be lost, rejected or reordered.
+//! Each call runs its function on its own task, on the result of the previous call in the chain
+//! (`update/chain.rs`), and submits its own entry through its own handle. The entry is conditional
+//! on the value that the function has seen. So safety never depends on the chain, which only makes
+//! the conditions likely to hold: entries may be lost, rejected or reordered.
 //!
 //! A call that gains nothing from a chain runs as an ordinary call of `transact`.
 
 mod chain;
 mod entry;
+mod link;
+mod round;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,15 +85,12 @@ impl UpdateCall {
         let full_key = self.check()?;
         let TransactOptions { max_attempts, timeout, .. } = *self.options.lock();
         let max_attempts = max_attempts.max(1);
-        // `None` if the next attempt is a call of `transact`.
-        let mut chain = Some(Chain::of(store, &full_key));
+        let mut chain = Chain::of(store, &full_key);
         let mut lost_at = None;
         let mut attempts = 0;
         while attempts < max_attempts {
-            attempts += 1;
-            let verdict = if let Some(chain) = &chain
-                && let Some((place, seen)) = chain.enter(store, &self.key, timeout).await?
-            {
+            if let Some((place, seen)) = chain.enter(store, &self.key, timeout).await? {
+                attempts += 1;
                 let Change { write, result } = change.clone()(seen.value.as_ref());
                 let entry = UpdateEntry { call: self, full_key: &full_key, seen, write };
                 match entry.confirm(place, lost_at, attempts == max_attempts).await {
@@ -99,31 +98,33 @@ impl UpdateCall {
                         let header = Header::new(store, revision);
                         return Ok(TransactResponse { header, value: result, attempts });
                     }
-                    verdict => Some(verdict),
-                }
-            } else {
-                None
-            };
-            match verdict {
-                Some(Ok(Verdict::Lost(revision))) => lost_at = Some(revision),
-                Some(Ok(_)) => chain = None,
-                Some(Err(error)) => self.pause_if_expired(error).await?,
-                None => {
-                    drop(chain);
-                    match self.transact(change.clone(), max_attempts - attempts + 1).await {
-                        Ok(TransactResponse { header, value: Some(value), attempts: further }) => {
-                            let attempts = attempts + further - 1;
-                            return Ok(TransactResponse { header, value, attempts });
-                        }
-                        // The function has not run in the last attempt.
-                        Ok(missing) => attempts = attempts + missing.attempts - 2,
-                        Err(error) if error.kind() == ErrorKind::Conflict => break,
-                        Err(error) => self.pause_if_expired(error).await?,
+                    Ok(Verdict::Lost(revision)) => {
+                        lost_at = Some(revision);
+                        continue;
                     }
-                    // The shared chain could send the call back again and again.
-                    chain = Some(Chain::new(store, &full_key));
+                    Err(error) => {
+                        self.pause_if_expired(error).await?;
+                        continue;
+                    }
+                    Ok(Verdict::Oversized) => {}
                 }
             }
+
+            drop(chain);
+            match self.transact(change.clone(), max_attempts - attempts).await {
+                Ok(TransactResponse { header, value: Some(value), attempts: further }) => {
+                    return Ok(TransactResponse { header, value, attempts: attempts + further });
+                }
+                // The function has not run in the last attempt.
+                Ok(missing) => attempts += missing.attempts - 1,
+                Err(error) if error.kind() == ErrorKind::Conflict => break,
+                Err(error) => {
+                    attempts += 1;
+                    self.pause_if_expired(error).await?;
+                }
+            }
+            // The shared chain could send the call back again and again.
+            chain = Chain::new(store, &full_key);
         }
         Err(conflict_error(max_attempts))
     }

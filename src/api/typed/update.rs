@@ -125,7 +125,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// let numbers = store.typed::<u64>();
     /// let next = |last: &mut u64| {
     ///     *last += 1;
-    ///     quorate::Result::Ok(())
+    ///     Ok::<_, quorate::Error>(())
     /// };
     /// assert_eq!(numbers.upsert("invoices", 1000, None, next).await?.value, 1001);
     /// assert_eq!(numbers.upsert("invoices", 1000, None, next).await?.value, 1002);

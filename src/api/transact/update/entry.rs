@@ -6,11 +6,14 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use super::chain::{Append, ChainPlace, SeenValue};
+use super::chain::ChainPlace;
+use super::link::ChainLink;
+use super::round::{RoundEntry, SeenValue};
 use super::{IfMissing, UpdateCall};
 use crate::api::call::BuiltRequest;
 use crate::api::kv::ExpiringPut;
 use crate::api::response::PutResponse;
+use crate::api::transact::commit;
 use crate::api::txn::TxnRequest;
 use crate::base::ids::Revision;
 use crate::error::{ErrorKind, Result};
@@ -72,12 +75,13 @@ impl UpdateEntry<'_> {
 
     /// Confirms a stored value with a linearizable read, for which the chain does not wait.
     async fn check(&self, place: ChainPlace<'_>) -> Result<TxnCommandResponse> {
-        let round = place.leave();
+        let round = place.round;
+        drop(place);
         let options = *self.call.options.lock();
         let txn = Ok(self.command(None));
         let store = self.call.store.unfenced();
         let request = TxnRequest::new(&store, txn, Freshness::default(), options.timeout);
-        let response = super::super::commit(request, &self.call.options).await?;
+        let response = commit(request, &self.call.options).await?;
         if !response.succeeded {
             round.close();
         }
@@ -94,7 +98,12 @@ impl UpdateEntry<'_> {
             IfMissing::CreateWithTtl(ttl) if self.seen.value.is_none() => Some(ttl),
             _ => None,
         };
-        let append = Append { write: self.write.clone(), is_txn: ttl.is_none(), is_last_attempt };
+        let entry = RoundEntry {
+            write: self.write.clone(),
+            key_bytes: self.full_key.len(),
+            is_large: self.write.as_ref().is_some_and(|value| place.round.chain.is_large(value)),
+            grants_lease: ttl.is_some(),
+        };
         let request = |attempt: Option<Attempt>| {
             let store = &self.call.store;
             if let (Some(ttl), Some(value)) = (ttl, &self.write) {
@@ -111,8 +120,8 @@ impl UpdateEntry<'_> {
             }
             EntryRequest::Txn(request)
         };
-        let mut link = place.append(append, request);
-        if options.is_blocking && link.is_last() {
+        let mut link = ChainLink::new(place, entry, is_last_attempt, request);
+        if options.is_blocking && link.is_last {
             return link.wait();
         }
         poll_fn(|context| link.poll(context)).await

@@ -431,3 +431,19 @@ fn a_rate_limit_admits_exactly_its_requests_in_each_window() {
         assert_eq!(scenario.wait(stores[0].get("limit")).unwrap().kv, None);
     }
 }
+
+/// HLP-40: Many keys expire just before the counter, and a tick deletes only one of them.
+#[test]
+fn an_upsert_waits_for_the_deletion_of_an_expired_key() {
+    let scenario = in_zones(builder(7).max_changes(1));
+    let store = scenario.store(&scenario.leader);
+    let puts = (0..60).map(|key| store.put(key.to_string(), "").ttl(SECOND * 3));
+    scenario.wait(join_all(Vec::from_iter(puts)));
+    assert_eq!(scenario.wait(count_request(&store)), Some(1));
+    scenario.run(SECOND * 2);
+    while scenario.wait(store.range(..).serializable()).unwrap().count > 40 {
+        scenario.run(MS);
+    }
+    assert!(scenario.wait(store.get("limit").serializable()).unwrap().kv.is_some());
+    assert_eq!(scenario.wait(count_request(&store)), Some(1));
+}

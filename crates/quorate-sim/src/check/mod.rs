@@ -18,9 +18,9 @@
 //! The others check what clients observe. All members apply the same log entries in the same order,
 //! so `replay` executes them on the reference model (`model`), and compares all responses with it.
 //! Watchers (`watch`), locks and other users of wait queues (`lock`), observers of
-//! elections (`election`), job queues (`jobs`) and barriers (`barrier`) are compared with the
-//! same model. The deadline of a lease is compared with the time on its holder's clock when the
-//! first member ended the lease (`lease`).
+//! elections (`election`), job queues (`jobs`), barriers (`barrier`) and updates (`updates`) are
+//! compared with the same model. The deadline of a lease is compared with the time on its holder's
+//! clock when the first member ended the lease (`lease`).
 //!
 //! # Example
 //!
@@ -83,6 +83,8 @@ pub mod schedules;
 pub(crate) mod shards;
 mod state;
 pub mod term_log;
+#[cfg(feature = "selftest")]
+pub mod updates;
 pub mod vote;
 pub mod voters;
 #[cfg(feature = "selftest")]

@@ -27,7 +27,8 @@ use super::operator::{Operator, OperatorPlan};
 use super::watch_checks::{WatchChecks, WatchPhase};
 use super::workload::loops::LoopPlan;
 use super::workload::{
-    CheckedCaller, Endpoints, HolderWorkload, KvWorkload, ShardWorkload, WatchWorkload, deposed,
+    CheckedCaller, Endpoints, HolderWorkload, KvWorkload, ShardWorkload, UpdateWorkload,
+    WatchWorkload, deposed,
 };
 use crate::checker::has_final_role;
 use crate::cluster::Cluster;
@@ -376,6 +377,7 @@ impl Run {
         };
         let watch_tasks = watchers.start(&endpoints, workload.keys, &watch_checks);
         let shards = ShardWorkload::start(&endpoints, holder_checks.as_ref(), duration);
+        let updates = self.holders.then(|| UpdateWorkload::start(&endpoints, duration)).flatten();
         let endless_tasks =
             observers + watch_tasks + shards.as_ref().map_or(0, |shards| shards.workers);
 
@@ -399,6 +401,9 @@ impl Run {
         cluster.settle()?;
         if let Some(values) = values {
             values.check_end(&cluster)?;
+        }
+        if let Some(updates) = updates {
+            updates.check_end()?;
         }
         match &holder_checks {
             Some(holder_checks) => holder_checks.check_end()?,

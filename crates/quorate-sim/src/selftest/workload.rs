@@ -11,6 +11,7 @@ mod perform;
 pub mod registry;
 mod schedules;
 mod shards;
+mod updates;
 mod waker;
 mod watch;
 
@@ -24,6 +25,7 @@ pub(crate) use self::holder::{HolderWorkload, SHARED_TTL_ELECTIONS, election_nam
 pub(crate) use self::perform::CheckedCaller;
 pub(crate) use self::schedules::ScheduleWorkload;
 pub(crate) use self::shards::ShardWorkload;
+pub(crate) use self::updates::UpdateWorkload;
 pub use self::waker::with_timeout;
 pub(crate) use self::watch::WatchWorkload;
 pub use self::watch::watch;

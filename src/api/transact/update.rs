@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::chain::Chain;
+use self::chain::{Chain, Entered};
 use self::entry::{UpdateEntry, Verdict};
 use super::{Isolation, Transact, TransactOptions, TransactResponse, conflict_error, transact};
 use crate::api::Store;
 use crate::api::lease::effective_ttl;
-use crate::api::response::Header;
+use crate::api::response::{GetResponse, Header};
 use crate::api::retry::{MIN_PAUSE, pause};
 use crate::base::sync::Mutex;
 use crate::error::{Error, ErrorKind, Result};
@@ -89,29 +89,32 @@ impl UpdateCall {
         let mut lost_at = None;
         let mut attempts = 0;
         while attempts < max_attempts {
-            if let Some((place, seen)) = chain.enter(store, &self.key, timeout).await? {
-                attempts += 1;
-                let Change { write, result } = change.clone()(seen.value.as_ref());
-                let entry = UpdateEntry { call: self, full_key: &full_key, seen, write };
-                match entry.confirm(place, lost_at, attempts == max_attempts).await {
-                    Ok(Verdict::Confirmed(revision)) => {
-                        let header = Header::new(store, revision);
-                        return Ok(TransactResponse { header, value: result, attempts });
+            let read = match chain.enter(store, &self.key, timeout).await? {
+                Entered::Alone(read) => read,
+                Entered::Tail(place, seen) => {
+                    attempts += 1;
+                    let Change { write, result } = change.clone()(seen.value.as_ref());
+                    let entry = UpdateEntry { call: self, full_key: &full_key, seen, write };
+                    match entry.confirm(place, lost_at, attempts == max_attempts).await {
+                        Ok(Verdict::Confirmed(revision)) => {
+                            let header = Header::new(store, revision);
+                            return Ok(TransactResponse { header, value: result, attempts });
+                        }
+                        Ok(Verdict::Lost(revision)) => {
+                            lost_at = Some(revision);
+                            continue;
+                        }
+                        Err(error) => {
+                            self.pause_if_expired(error).await?;
+                            continue;
+                        }
+                        Ok(Verdict::Oversized) => None,
                     }
-                    Ok(Verdict::Lost(revision)) => {
-                        lost_at = Some(revision);
-                        continue;
-                    }
-                    Err(error) => {
-                        self.pause_if_expired(error).await?;
-                        continue;
-                    }
-                    Ok(Verdict::Oversized) => {}
                 }
-            }
+            };
 
             drop(chain);
-            match self.transact(change.clone(), max_attempts - attempts).await {
+            match self.transact(read, change.clone(), max_attempts - attempts).await {
                 Ok(TransactResponse { header, value: Some(value), attempts: further }) => {
                     return Ok(TransactResponse { header, value, attempts: attempts + further });
                 }
@@ -143,6 +146,7 @@ impl UpdateCall {
     /// Runs the update outside of a chain. The result is `None` if only a put can create the key.
     fn transact<F, V>(
         &self,
+        read: Option<GetResponse>,
         change: F,
         max_attempts: u32,
     ) -> Transact<impl Future<Output = Result<TransactResponse<Option<V>>>> + use<F, V>>
@@ -151,7 +155,16 @@ impl UpdateCall {
     {
         let key = self.key.clone();
         let needs_lease = matches!(self.if_missing, IfMissing::CreateWithTtl(_));
+        let read = Arc::new(Mutex::new(read));
         let call = transact(&self.store, async move |tx| {
+            // A client need not request the value again for the first attempt.
+            let read = read.lock().take();
+            if let Some(read) = read
+                && tx.revision.set(read.header.revision).is_ok()
+            {
+                let full_key = tx.store.scope().add_prefix(key.clone());
+                tx.state.lock().fetched.insert(&full_key, read.kv.as_ref());
+            }
             let stored = tx.get(key.clone()).await?;
             if stored.is_none() && needs_lease {
                 return Ok(None);

@@ -15,13 +15,13 @@ use futures_util::future::{BoxFuture, Either, select};
 
 use super::round::{Round, SeenValue};
 use crate::api::Store;
+use crate::api::response::GetResponse;
 use crate::api::retry::pause;
 use crate::api::transact::turn::CallTurn;
 use crate::base::sync::Mutex;
 use crate::base::time::{Instant, timeouts};
 use crate::base::waker_set::WakerSet;
 use crate::error::Result;
-use crate::mvcc::KeyValue;
 
 /// The size of the largest value on which another update runs. Its entry contains that value too.
 const MAX_CHAINED_BYTES: usize = 4 << 10;
@@ -40,7 +40,7 @@ pub(super) struct ChainState {
     pub(super) turn: CallTurn,
     /// The number of calls that wait for the tail.
     pub(super) waiting: usize,
-    /// Whether the latest value is too large for a chain.
+    /// Whether a round has read a large value. All calls then leave, so the chain ends.
     is_large: bool,
 }
 
@@ -67,28 +67,27 @@ impl Chain {
     }
 
     /// Waits for the tail. `store` is the handle of the call, and `key` lacks its prefix.
-    ///
-    /// Returns `None` if the call should leave the chain: it has waited for `timeout`, or competes
-    /// for a large value.
     pub(super) fn enter<'a>(
         self: &'a Arc<Self>,
         store: &'a Store,
         key: &'a Bytes,
         timeout: Option<Duration>,
-    ) -> BoxFuture<'a, Result<Option<(ChainPlace<'a>, SeenValue)>>> {
+    ) -> BoxFuture<'a, Result<Entered<'a>>> {
         // The box keeps the code out of the host's crate.
         Box::pin(async move {
             let limit = timeout.unwrap_or_else(|| store.backend().default_timeout());
             let deadline = store.now().after(limit);
             loop {
-                let Some(place) = self.wait_for_tail(deadline).await? else { return Ok(None) };
+                let Some(place) = self.wait_for_tail(deadline).await? else {
+                    return Ok(Entered::Alone(None));
+                };
                 let round = place.round;
                 let start = round.update(|state| match &state.round.tail {
                     Some(tail) => Either::Left(tail.clone()),
                     None => Either::Right(state.turn.is_queued.then(|| state.turn.wait(timeout))),
                 });
                 match start {
-                    Some(Either::Left(tail)) => return Ok(Some((place, tail))),
+                    Some(Either::Left(tail)) => return Ok(Entered::Tail(place, tail)),
                     Some(Either::Right(Some(turn))) => turn.await?,
                     Some(Either::Right(None)) | None => {}
                 }
@@ -100,13 +99,16 @@ impl Chain {
                 });
                 // The queue of the key can be so long that another call has taken over the wait.
                 if begun.is_some() {
-                    let seen = read(store, key, timeout).await?;
-                    let is_large = seen.value.as_ref().is_some_and(|value| self.is_large(value));
-                    round.update(|state| {
-                        state.round.tail = Some(seen.clone());
-                        state.is_large = is_large;
-                    });
-                    return Ok(Some((place, seen)));
+                    let get = store.get(key.clone()).serializable();
+                    let read = if let Some(limit) = timeout { get.timeout(limit) } else { get };
+                    let read = read.await?;
+                    if read.kv.as_ref().is_some_and(|kv| self.is_large(kv.value())) {
+                        self.update(|state| state.is_large = true);
+                        return Ok(Entered::Alone(Some(read)));
+                    }
+                    let seen = SeenValue::of(&read);
+                    round.update(|state| state.round.tail = Some(seen.clone()));
+                    return Ok(Entered::Tail(place, seen));
                 }
             }
         })
@@ -135,7 +137,7 @@ impl Chain {
         let now = self.store.now();
         self.end_old_round(now);
         self.update(|ChainState { round, is_large, .. }| {
-            if *is_large && self.is_shared() {
+            if *is_large {
                 return Poll::Ready(None);
             }
             if round.is_blocked() {
@@ -192,7 +194,7 @@ impl Chain {
         Arc::strong_count(self) > 1
     }
 
-    pub(super) fn is_large(&self, value: &Bytes) -> bool {
+    pub(super) fn is_large(&self, value: &[u8]) -> bool {
         value.len() > MAX_CHAINED_BYTES.min(self.store.backend_limits().max_request_bytes / 4)
     }
 
@@ -221,15 +223,11 @@ fn new_turn(store: &Store) -> CallTurn {
     turn
 }
 
-async fn read(store: &Store, key: &Bytes, timeout: Option<Duration>) -> Result<SeenValue> {
-    let get = store.get(key.clone()).serializable();
-    let response = if let Some(timeout) = timeout { get.timeout(timeout) } else { get }.await?;
-    Ok(SeenValue {
-        value: response.kv.as_ref().map(KeyValue::value_bytes),
-        is_stored: true,
-        mod_revision: response.kv.as_ref().map_or_default(KeyValue::mod_revision),
-        read_at: response.header.revision,
-    })
+/// How a call proceeds after its wait.
+pub(super) enum Entered<'a> {
+    Tail(ChainPlace<'a>, SeenValue),
+    /// The call has waited for its timeout, or the value is large. It may already have read it.
+    Alone(Option<GetResponse>),
 }
 
 /// Counts a call that waits for the tail.

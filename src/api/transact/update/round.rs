@@ -17,8 +17,10 @@
 use bytes::Bytes;
 
 use crate::api::call::BackgroundTask;
+use crate::api::response::GetResponse;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
+use crate::mvcc::KeyValue;
 
 /// The size of the entries at which a round closes. It limits what a conflict can cost the log.
 const MAX_ROUND_BYTES: usize = 256 << 10;
@@ -71,6 +73,17 @@ pub(super) struct SeenValue {
     pub(super) mod_revision: Revision,
     /// A revision at which the key had that version.
     pub(super) read_at: Revision,
+}
+
+impl SeenValue {
+    pub(super) fn of(read: &GetResponse) -> Self {
+        Self {
+            value: read.kv.as_ref().map(KeyValue::value_bytes),
+            is_stored: true,
+            mod_revision: read.kv.as_ref().map_or_default(KeyValue::mod_revision),
+            read_at: read.header.revision,
+        }
+    }
 }
 
 /// What a call adds to its round.

@@ -201,6 +201,44 @@ fn an_overloaded_key_serves_clients() {
     assert_goodput(Placement::Clients);
 }
 
+/// HLP-35: The requests arrive at up to ten times the rate at which `transact` can commit.
+#[test]
+fn updates_under_overload_do_at_least_as_well_as_transact() {
+    let mut cases = Vec::new();
+    for (bytes, is_narrow) in [(10, false), (5_000, false), (1_000, true)] {
+        for load in [200, 1_000] {
+            cases.extend(PLACEMENTS.map(|placement| (placement, bytes, is_narrow, load)));
+        }
+    }
+    for case @ (placement, bytes, is_narrow, load) in sample(11, cases) {
+        let [updated, transacted] = [true, false].map(|is_update| {
+            let scenario = in_regions(builder(7));
+            let stores = placement.stores(&scenario);
+            scenario.wait(stores[0].typed().put("k", (0, "x".repeat(bytes)))).unwrap();
+            if is_narrow {
+                narrow_links(&scenario);
+            }
+            let arrivals = Arrivals { duration: SECOND * 2, ..Arrivals::at(load, CYCLE - WORK) };
+            let successes = arrivals.run(&scenario, |number| {
+                let records = stores[number % stores.len()].typed::<(u64, String)>();
+                let store = records.store().clone();
+                let count = |record: &mut (u64, String)| record.0 += 1;
+                async move {
+                    if is_update {
+                        return records.update("k", count).await.is_ok();
+                    }
+                    let call = async move |tx: &mut _| records.within(tx).update("k", count).await;
+                    store.transact(call).await.is_ok()
+                }
+            });
+            successes.all
+        });
+        // A large value runs as a call of `transact`, but a client's calls share their reads.
+        let least = if bytes > 4_096 { transacted * 9 / 10 } else { transacted };
+        assert!(updated >= least, "{case:?}: {updated} against {transacted}");
+    }
+}
+
 /// Callers that increment the key in a loop, and the latencies of their calls.
 struct PatientCallers(Arc<Mutex<Vec<Result<Duration>>>>);
 

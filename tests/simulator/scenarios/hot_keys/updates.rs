@@ -307,7 +307,7 @@ fn calls_that_are_not_polled_delay_the_others_once() {
         let (scenario, store) = with_counter(host);
         let other = scenario.store(&scenario.others[1]);
         let mut stalled = Vec::from_iter((0..10).map(|_| add(&store, 1)));
-        scenario.cluster.spawn(add(&other, 1).map(|done| drop(done.unwrap())));
+        scenario.cluster.spawn(add(&other, 1).map(|done| assert!(done.is_ok())));
         for _ in 0..polls {
             stalled.retain_mut(|call| poll_once(call).map(Result::unwrap).is_pending());
             scenario.run(MS);
@@ -381,6 +381,22 @@ fn a_lone_update_and_a_large_value_compare_only_the_revision() {
         let lengths = results.into_iter().map(|done| done.unwrap().value.unwrap().len() - bytes);
         assert_eq!(lengths.sum::<usize>(), callers * (callers + 1) / 2);
     }
+}
+
+/// HLP-35: The update takes one read and one commit, although it leaves its chain.
+#[test]
+fn a_client_reads_a_large_value_once() {
+    let (scenario, store) = with_counter(Host::Client);
+    let texts = store.scoped("texts/").typed::<String>();
+    scenario.wait(texts.put("k", "x".repeat(5_000))).unwrap();
+    let append = |text: &mut String| text.push('y');
+    scenario.run(SECOND);
+    let (done, updated) = timed(&scenario, texts.update("k", append));
+    assert_eq!(done.unwrap().value.unwrap().len(), 5_001);
+    scenario.run(SECOND);
+    let transact = store.transact(async move |tx| texts.within(tx).update("k", append).await);
+    let (done, transacted) = timed(&scenario, transact);
+    assert!(done.is_ok() && updated < transacted + MS, "{updated:?} against {transacted:?}");
 }
 
 /// HLP-36: The last value fits into a request, but not together with the value before it.

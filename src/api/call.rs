@@ -365,10 +365,17 @@ impl CallContext {
         wait: impl Future<Output = T>,
     ) -> T {
         let _queued = self.limit.as_ref().map(|limit| {
-            *limit.queued_token.lock() = Some(token);
-            DropGuard::new(&limit.queued_token, |token| *token.lock() = None)
+            let before = limit.queued_token.lock().replace(token);
+            DropGuard::new(&limit.queued_token, move |token| *token.lock() = before)
         });
         wait.await
+    }
+
+    /// Records that other callers have used up the time of this call, whatever its next steps are.
+    pub(crate) fn note_contention(&self, token: Revision) {
+        if let Some(limit) = &self.limit {
+            *limit.queued_token.lock() = Some(token);
+        }
     }
 
     /// Records what the call waits for. The error of a timeout has the last text after the goal.

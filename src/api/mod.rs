@@ -29,6 +29,7 @@
 
 mod access;
 mod attributes;
+mod backlog;
 mod bootstrap;
 mod cache;
 pub(crate) mod call;
@@ -72,6 +73,7 @@ pub use access::Access;
 pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, SortBy, decode_text};
 pub use attributes::Attributes;
 pub(crate) use attributes::attributes_changed;
+pub(crate) use backlog::BacklogTicket;
 pub use bootstrap::Bootstrap;
 pub(crate) use bootstrap::{bootstrap, check_above_revision};
 use cache::CacheCall;
@@ -137,6 +139,7 @@ pub use watch::{
 };
 
 pub(crate) use crate::requests::quota::max_holder_puts;
+pub(crate) use crate::requests::wait::NextTurn;
 pub(crate) use crate::requests::{RegisteredLeadership, WaiterKey};
 pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,

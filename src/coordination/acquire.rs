@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 
 use super::call_session::{CallSession, SessionKind, SessionOptions, repeat_after_timeout};
 use super::guard::LockGuard;
-use super::wait_queue::{ContenderQuery, Entered, EntryRequest};
+use super::wait_queue::{ContenderQuery, Entered, EntryRequest, LockCaller};
 use crate::api::call::{Call, CallContext, LazyCall, REMOVE_TIMEOUT, impl_call};
 use crate::api::{
     GrantReads, LockRead, Op, OpResponse, QueueBusy, Session, TakeResponse, TxnCommandResponse,
@@ -26,10 +26,6 @@ use crate::error::Result;
 /// has come. To keep the position in a loop with `select!`, create the request before the loop and
 /// poll it by `&mut`. Options have no effect after the first poll.
 ///
-/// The queue keeps its order. So under overload, each caller reaches the front just as it gives up,
-/// also with a semaphore. A short timeout helps only against a small overload. Limit the waiting
-/// callers of each process instead, and refuse further requests immediately.
-///
 /// ```
 /// # futures_executor::block_on(async {
 /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
@@ -44,6 +40,18 @@ use crate::error::Result;
 /// assert!(guard.is_some());
 /// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
+///
+/// # Overload
+///
+/// Callers get a lock in the order of their arrival. But if more arrive than the lock can serve,
+/// each of them would get its turn just as it gives up. A process detects such turns, and then lets
+/// its callers wait in a *backlog*, from which the newest ones enter the queue. The lock keeps
+/// serving about its capacity, and the other callers time out or are dropped. A caller that waits
+/// twice as long as those goes first.
+///
+/// This applies to locks, semaphores and the writers of read-write locks. A lock with
+/// [etcd's layout](crate::lock::Lock::etcd_layout), a try, and a request through the
+/// [store](LockGuard::store) of a guard never wait in a backlog.
 ///
 /// # The session
 ///
@@ -103,6 +111,7 @@ impl AcquireRequest {
         let Self { session, lock, is_try } = self;
         let (request, contenders) = lock.expect("only the request for a lock makes this call");
         let own_lease = session.own_lease();
+        let is_strict = contenders.has_etcd_layout();
         let call = Call::new(contenders.store(), async move |context| {
             let context = &if is_try { context } else { context.for_retries() };
             let mut request = request?;
@@ -110,12 +119,14 @@ impl AcquireRequest {
             if !reads.is_empty() {
                 request.options.reads = Some(Box::new(GrantReads::new(&context.store, reads)?));
             }
-            let request = &request;
-            let take = &take;
             let started_at = context.store.now();
             let session = CallSession::new(&context.store, SessionKind::Shared, session)?;
+            let caller = &LockCaller::arrive(&mut request, is_strict, &session, context).await?;
+            let request = &request;
+            let take = &take;
             let take_turn = |Entered { guard, reads: carried, .. }| async move {
-                let mut guard = request.take_turn(guard, context).await?.for_caller().await?;
+                let mut guard =
+                    caller.take_turn(request, guard, context).await?.for_caller().await?;
                 guard.count_grant(started_at);
                 let responses = match &request.options.reads {
                     Some(reads) => read_at_grant(reads, &guard, carried, context).await,

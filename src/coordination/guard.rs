@@ -10,7 +10,7 @@ use super::release::Release;
 use super::role::{ProgressPromise, ProgressReporter};
 use super::wait_queue::WaitQueueEntry;
 use crate::api::call::{BackgroundTask, CallContext, Notice};
-use crate::api::{EndCause, Op, Store, TxnResponse, run_unless};
+use crate::api::{BacklogTicket, EndCause, Op, Store, TxnResponse, run_unless};
 use crate::base::ids::Revision;
 use crate::base::lock_record::LockEvent;
 use crate::base::time::Instant;
@@ -53,6 +53,8 @@ pub struct LockGuard {
     /// its end.
     granted_at: Option<Instant>,
     owner: EntryOwner,
+    /// Tells the backlog of a contended lock how the turn has ended.
+    ticket: Option<Box<BacklogTicket>>,
 }
 
 /// What releases the entry of a guard.
@@ -79,6 +81,7 @@ impl LockGuard {
             store: entry.fenced_store(),
             entry,
             granted_at: None,
+            ticket: None,
             owner: EntryOwner::Guard { cleanup },
         }
     }
@@ -117,6 +120,7 @@ impl LockGuard {
             store: entry.fenced_store(),
             entry,
             granted_at: None,
+            ticket: None,
             owner: EntryOwner::Loop { progress: None },
         }
     }
@@ -164,6 +168,11 @@ impl LockGuard {
             Ok(output) if is_released() || !self.is_lost() => Ok(output),
             _ => Err(self.entry.lost_error()),
         }
+    }
+
+    pub(super) fn with_ticket(mut self, ticket: Box<BacklogTicket>) -> Self {
+        self.ticket = Some(ticket);
+        self
     }
 
     pub(super) fn entry(&self) -> &WaitQueueEntry {
@@ -307,9 +316,14 @@ impl LockGuard {
             EntryOwner::Guard { cleanup } => cleanup.take(),
             EntryOwner::Loop { .. } => None,
         };
+        let ticket = self.ticket.take();
         // Drop the guard now. After a failed request, dropping it would start a second deletion.
         drop(self);
-        leave.await
+        let result = leave.await;
+        if let Some(ticket) = ticket {
+            ticket.on_released();
+        }
+        result
     }
 
     /// See [`Release::then`].
@@ -319,7 +333,11 @@ impl LockGuard {
         context: &CallContext,
     ) -> Result<TxnResponse> {
         self.count_end();
-        self.entry.leave_with(&self.store, ops, context).await
+        let result = self.entry.leave_with(&self.store, ops, context).await;
+        if let Some(ticket) = self.ticket.take() {
+            ticket.on_released();
+        }
+        result
     }
 }
 

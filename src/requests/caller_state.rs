@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::backlog::Backlogs;
 use super::lag::LagState;
 use super::leaderships::Leaderships;
 use super::leases::holders::HolderState;
@@ -29,6 +30,7 @@ pub struct CallerState {
     #[cfg_attr(not(feature = "serde"), expect(dead_code, reason = "only typed handles update"))]
     pub update_chains: Mutex<BTreeMap<Bytes, Weak<dyn Any + Send + Sync>>>,
     pub lag: Mutex<LagState>,
+    pub backlogs: Mutex<Backlogs>,
     /// The last result of [`unique_number`](Self::unique_number).
     last_number: AtomicU64,
 }

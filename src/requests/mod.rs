@@ -23,6 +23,7 @@
 //! | `writes.rs` | the writes whose outcome is not known yet |
 //! | `timers.rs` | the timers of callers, and the deadlines of requests |
 //! | `lag.rs` | how late the responses arrive, which limits the entries into wait queues |
+//! | `backlog.rs` | the callers that wait in their process while their lock is overloaded |
 //! | `key_queues.rs` | the calls of `transact` that wait for their turn at a key |
 //! | `waits.rs` | the callers that wait for a change of the state, such as their turn at a lock |
 //! | `leases/mod.rs` | the writes that the agent makes for leases |
@@ -36,6 +37,7 @@
 //! | `slow_calls.rs` | the warning that explains a slow call |
 
 mod backend;
+pub mod backlog;
 mod caller_state;
 mod gate;
 mod holder_reserve;

@@ -358,13 +358,14 @@ pub(crate) fn lock(entry: &LockEntry) -> Row {
         ("address", optional(entry.address.as_ref(), text)),
         ("held_seconds", entry.held.map_or(Missing, |held| Number(held.duration.as_secs()))),
         ("held_longer", entry.held.map_or(Missing, |held| Flag(held.is_lower_bound))),
+        ("backlog", Number(entry.contender.backlog() as u64)),
         ("value", bytes(&entry.contender.value)),
     ]
 }
 
 /// Returns what a person needs of [`lock`], in few columns.
 pub(crate) fn brief_lock(entry: &LockEntry) -> Row {
-    let state = match entry.held {
+    let mut state = match entry.held {
         Some(HoldTime { duration, is_lower_bound, .. }) => {
             format!("holds {}{} s", if is_lower_bound { ">" } else { "" }, duration.as_secs())
         }
@@ -372,6 +373,9 @@ pub(crate) fn brief_lock(entry: &LockEntry) -> Row {
         None => "waits".to_owned(),
     };
     let contender = &entry.contender;
+    if let backlog @ 1.. = contender.backlog() {
+        state += &format!(", {backlog} more wait");
+    }
     let mut owner = match (&contender.member_name, &contender.client) {
         (Some(member), _) => format!("member {member}"),
         (None, Some(client)) => format!("client {client}"),

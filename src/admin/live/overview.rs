@@ -31,6 +31,9 @@ const CHUNK_KEYS: usize = 256;
 /// Each queue uses up this many keys of a scan's budget, and one more for each listed worker.
 const QUEUE_KEYS: usize = 25;
 
+/// The maximum number of digits in the length of a backlog.
+const MAX_DIGITS: usize = 10;
+
 /// What runs in a cluster: see [`Monitor::overview`].
 ///
 /// It contains no values except those of the members of groups, and no error texts of jobs. Invalid
@@ -118,6 +121,8 @@ pub struct ContenderSummary {
     pub address: Option<String>,
     /// How long it has been a holder. `None` for a waiter.
     pub held: Option<HoldTime>,
+    /// Its [backlog](crate::lock::Contender::backlog). Always 0 in the overview of a remote node.
+    pub backlog: usize,
 }
 
 /// A set of shards in an [`Overview`].
@@ -136,7 +141,7 @@ pub struct ShardsSummary {
 impl_encode!(struct Overview { node, locks, queues, schedules, groups, shards, clients, omitted });
 impl_encode!(enum OverviewList { 1: Queues, 2: Schedules, 3: Groups, 4: Shards });
 impl_encode!(struct LockSummary { name, kind, holders, waiters });
-impl_encode!(struct ContenderSummary { member, client, lease, token, address, held });
+impl_encode!(struct ContenderSummary { member, client, lease, token, address, held; skip backlog });
 impl_encode!(struct ShardsSummary { name, count, workers });
 
 /// The number of keys that a scan may still examine, and the bytes that it may still copy.
@@ -232,7 +237,10 @@ impl KeyScan<'_> {
         // The locks leave room for the other lists.
         let found = monitor.find_contenders(&self.view.readable, self.limits.bytes / 4 * 3)?;
         self.spend(0, found.bytes);
-        let entries = found.read()?.into_iter().map(KeyValue::without_value).collect();
+        // A short value can be the length of a backlog, but is not worth a read of the disk.
+        let is_kept = |kv: &KeyValue| kv.value_len() <= MAX_DIGITS && !kv.record().is_stub();
+        let strip = |kv: KeyValue| if is_kept(&kv) { kv } else { kv.without_value() };
+        let entries = found.read()?.into_iter().map(strip).collect();
         let locks = group_locks(&list_locks(entries, monitor));
         if found.is_cut {
             self.omitted.push(format!("the locks and elections beyond these {}", locks.len()));
@@ -363,6 +371,7 @@ fn group_locks(entries: &[LockEntry]) -> Vec<LockSummary> {
         token: contender.token,
         address: address.clone(),
         held: *held,
+        backlog: contender.backlog(),
     };
     let kind = |entry: &LockEntry| ReservedKey::parse(&entry.contender.key).map(|key| key.kind);
     let locks = entries.chunk_by(|a, b| a.name == b.name && kind(a) == kind(b));

@@ -1,4 +1,4 @@
-//! Locks: one holder at a time, in the order of the requests.
+//! Locks: one holder at a time, usually in the order of the requests.
 
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use super::backlog::decode_backlog;
 use super::view::WaitQueueReader;
 use super::{ReadMode, Selection, Sharing};
 use crate::api::call::{Call, CallContext};
@@ -61,7 +62,8 @@ pub struct Contender {
     /// The key in the wait queue, without the prefix of the store handle.
     #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub key: Bytes,
-    /// The value of a candidate in an election. Empty for a lock.
+    /// The value of a candidate in an election. For a lock it is empty, or the
+    /// [`backlog`](Self::backlog) in decimal digits.
     #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub value: Bytes,
 }
@@ -98,6 +100,10 @@ impl ContenderQuery {
 
     pub(in crate::coordination) fn store(&self) -> &Store {
         &self.store
+    }
+
+    pub(in crate::coordination) fn has_etcd_layout(&self) -> bool {
+        self.name.has_etcd_layout
     }
 
     async fn read(&self, context: &CallContext) -> Result<Contenders> {
@@ -176,6 +182,21 @@ async fn name_contenders(entries: &[KeyValue], context: &CallContext) -> Result<
 }
 
 impl Contender {
+    /// Returns how many further callers were waiting in this caller's process when it entered.
+    ///
+    /// Such callers have no key in the queue. There are none unless the lock is
+    /// [overloaded](crate::lock::Acquire#overload).
+    ///
+    /// ```
+    /// # fn example(contenders: quorate::lock::Contenders) {
+    /// let waiting: usize = contenders.waiters.iter().map(|waiter| 1 + waiter.backlog()).sum();
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn backlog(&self) -> usize {
+        decode_backlog(&self.key, &self.value)
+    }
+
     pub(crate) fn new(kv: &KeyValue) -> Self {
         Self {
             member: entry_member(kv.key()),

@@ -39,6 +39,7 @@
 //!   holder does not notice a loss if another client overwrites its key without the lease, and
 //!   attaches the key to the lease again before the holder checks.
 
+mod backlog;
 mod contenders;
 mod enter;
 mod entry;
@@ -54,6 +55,7 @@ mod tests;
 
 use bytes::Bytes;
 
+pub(super) use self::backlog::LockCaller;
 pub(super) use self::contenders::ContenderQuery;
 pub use self::contenders::{Contender, Contenders};
 pub(super) use self::enter::{Entered, EntryRequest, may_have_lost_reads};

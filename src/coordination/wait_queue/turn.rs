@@ -20,7 +20,7 @@ impl WaitQueueEntry {
         self.check_held(turn)
     }
 
-    fn query(&self, role: EntryRole) -> Result<TurnQuery> {
+    pub(super) fn query(&self, role: EntryRole) -> Result<TurnQuery> {
         turn_query(&self.store, self.key.clone(), Some(self.token()), role)
     }
 

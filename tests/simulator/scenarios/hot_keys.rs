@@ -1,5 +1,6 @@
 //! Many calls of `transact` that write the same keys.
 
+mod locks;
 mod overload;
 mod updates;
 

@@ -6,7 +6,7 @@
  *
  * @typedef {{ secs: number }} Duration
  * @typedef {{ member: string | null, client: string | null }} Owner
- * @typedef {Owner & { address: string | null, lease: string, token: number,
+ * @typedef {Owner & { address: string | null, lease: string, token: number, backlog: number,
  *   held: { duration: Duration, is_lower_bound: boolean } | null }} Contender
  * @typedef {{ name: string, kind: string, holders: Contender[], waiters: Contender[] }} WaitQueue
  * @typedef {{ scope: string, name: string, cli_arguments: string, is_paused: boolean,
@@ -186,12 +186,13 @@ function errorsCommand({ cli_arguments, dead, retrying }) {
 
 /** @param {Contender[]} all */
 function contenders(all) {
-  const lines = all.slice(0, MAX_NAMES).map(({ address, held, lease, ...owner }) => [
+  const lines = all.slice(0, MAX_NAMES).map(({ address, held, lease, backlog, ...owner }) => [
     word(ownerName(owner)),
     address && [" ", word("at ", address)],
     held && [" ", word(held.is_lower_bound ? "for at least " : "for ", span(held.duration.secs))],
     " ",
     word("(lease ", lease, ")"),
+    backlog ? [" ", word("and ", String(backlog), " more waiting there")] : null,
   ]);
   return firstLines(lines, all.length, "quorate locks");
 }

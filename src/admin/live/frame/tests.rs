@@ -284,6 +284,7 @@ fn lock() -> LockSummary {
         token,
         address: Some("address".into()),
         held,
+        backlog: 0,
     };
     LockSummary {
         name: "name".into(),

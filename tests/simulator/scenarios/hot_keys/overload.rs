@@ -26,26 +26,26 @@ const CYCLE: Duration = Duration::from_micros(51_500);
 
 /// Where the callers run.
 #[derive(Clone, Copy, Debug)]
-enum Placement {
+pub(super) enum Placement {
     Follower,
     Members,
-    Clients,
+    Clients(usize),
 }
 
-const PLACEMENTS: [Placement; 3] = [Placement::Follower, Placement::Members, Placement::Clients];
+const CLIENTS: Placement = Placement::Clients(6);
 
 impl Placement {
-    fn stores(self, scenario: &Scenario) -> Vec<Store> {
+    pub(super) fn stores(self, scenario: &Scenario) -> Vec<Store> {
         match self {
             Self::Follower => vec![scenario.store(&scenario.others[0])],
             Self::Members => members(scenario),
-            Self::Clients => clients(scenario, 6),
+            Self::Clients(count) => clients(scenario, count),
         }
     }
 }
 
 /// Returns a cluster in which a round trip takes 20 ms, and a sync 1 ms.
-fn in_regions(builder: Builder) -> Scenario {
+pub(super) fn in_regions(builder: Builder) -> Scenario {
     let scenario = in_zones(builder);
     set_delay(&scenario, MS * 10);
     scenario
@@ -53,41 +53,57 @@ fn in_regions(builder: Builder) -> Scenario {
 
 /// Requests that arrive at a fixed rate, whether or not the earlier ones have ended.
 #[derive(Clone, Copy, Debug)]
-struct Arrivals {
-    interval: Duration,
+pub(super) struct Arrivals {
+    pub(super) interval: Duration,
+    /// Whether `interval` is only the mean, as with many independent users.
+    pub(super) is_random: bool,
     /// A request is dropped after a time between these two.
-    deadlines: [Duration; 2],
-    duration: Duration,
+    pub(super) deadlines: [Duration; 2],
+    pub(super) duration: Duration,
     /// The part of the capacity that must succeed under overload.
-    goodput: f64,
+    pub(super) goodput: f64,
 }
 
 /// The numbers of requests that have succeeded before their deadlines.
 #[derive(Clone, Copy, Debug, Default)]
-struct Successes {
-    all: u32,
+pub(super) struct Successes {
+    pub(super) all: u32,
     /// Without those that have ended after the last arrival.
-    under_load: u32,
+    pub(super) under_load: u32,
 }
 
 impl Arrivals {
     /// Returns the arrivals for `percent` of the capacity, if a request takes `cycle`.
-    fn at(percent: u32, cycle: Duration) -> Self {
+    pub(super) fn at(percent: u32, cycle: Duration) -> Self {
         Self {
             interval: cycle * 100 / percent,
+            is_random: false,
             deadlines: [MS * 500; 2],
             duration: SECOND * 10,
             goodput: 0.8,
         }
     }
 
-    fn count(self) -> u32 {
+    pub(super) fn count(self) -> u32 {
         let rounded = (self.duration + self.interval / 2).as_nanos() / self.interval.as_nanos();
         u32::try_from(rounded).unwrap()
     }
 
+    fn interval_after(self, number: u32) -> Duration {
+        if !self.is_random {
+            return self.interval;
+        }
+        // The quantiles of the exponential distribution, in a scattered order.
+        let quantile = (f64::from((number % 101).pow(3) % 101) + 0.5) / 101.0;
+        self.interval.mul_f64(-quantile.ln())
+    }
+
     /// Starts the requests with `request`, and returns how many have succeeded in time.
-    fn run<F>(self, scenario: &Scenario, mut request: impl FnMut(usize) -> F) -> Successes
+    pub(super) fn run<F>(
+        self,
+        scenario: &Scenario,
+        mut request: impl FnMut(usize) -> F,
+    ) -> Successes
     where
         F: Future<Output = bool> + Send + 'static,
     {
@@ -107,7 +123,7 @@ impl Arrivals {
                 expiry.await;
                 handle.abort();
             });
-            scenario.run(self.interval);
+            scenario.run(self.interval_after(number));
         }
         let under_load = successes.lock().all;
         scenario.run(longest);
@@ -122,7 +138,7 @@ impl Arrivals {
     }
 
     /// Checks that all requests succeed below the capacity, and otherwise `goodput`.
-    fn assert_goodput(self, cycle: Duration, successes: Successes, case: impl Debug) {
+    pub(super) fn assert_goodput(self, cycle: Duration, successes: Successes, case: impl Debug) {
         let share = (cycle * successes.under_load).div_duration_f64(self.duration);
         let is_met = if self.interval > cycle {
             successes.all == self.count()
@@ -174,7 +190,7 @@ fn assert_goodput(placement: Placement) {
         let deadlines = deadlines.map(|deadline| MS * deadline);
         let mut arrivals =
             Arrivals { deadlines, duration: cycle * 150, ..Arrivals::at(load, cycle) };
-        if matches!(placement, Placement::Clients) && work.is_zero() && load > 200 {
+        if matches!(placement, Placement::Clients(_)) && work.is_zero() && load > 200 {
             // The newest call has not yet asked for its turn, which takes a further round trip.
             arrivals.goodput = 0.7;
         }
@@ -198,7 +214,7 @@ fn an_overloaded_key_serves_all_members() {
 /// TXN-30
 #[test]
 fn an_overloaded_key_serves_clients() {
-    assert_goodput(Placement::Clients);
+    assert_goodput(CLIENTS);
 }
 
 /// HLP-35: The requests arrive at up to ten times the rate at which `transact` can commit.
@@ -415,51 +431,6 @@ fn the_calls_of_a_slow_member_wait_without_attempts() {
         let text = format!("{latencies:?} {counted:?}");
         assert!(latencies.len() >= 5 && latencies.iter().any(|took| *took > SECOND * 20), "{text}");
         assert_eq!(counted.failures, 0);
-    }
-}
-
-/// Admits a limited number of the requests of a process at a time, like the guide to locks.
-#[derive(Clone, Default)]
-struct Admission(Arc<()>);
-
-impl Admission {
-    /// Returns a permit, which the request holds until it ends.
-    fn admit(&self, limit: usize) -> Option<Self> {
-        (Arc::strong_count(&self.0) <= limit).then(|| self.clone())
-    }
-}
-
-/// A lock keeps its order, so each process limits its waiters and refuses further requests.
-#[test]
-fn a_lock_or_a_semaphore_with_limited_waiters_serves_its_capacity() {
-    let loads = [1_000, 200, 130];
-    let cases = [1, 3].into_iter().flat_map(|permits| loads.map(|load| (permits, load)));
-    let cases = cases.flat_map(|case| PLACEMENTS.map(|placement| (case, placement)));
-    for ((permits, load), placement) in sample(5, cases) {
-        let scenario = in_regions(builder(7));
-        let mut stores = placement.stores(&scenario);
-        stores.truncate(if matches!(placement, Placement::Clients) { 2 } else { 3 });
-        // The release and the grant each cross the link of a client.
-        let links = if matches!(placement, Placement::Clients) { MS * 20 } else { Duration::ZERO };
-        let cycle = (CYCLE + links) / permits;
-        let admissions = Vec::from_iter(stores.iter().map(|_| Admission::default()));
-        let arrivals = Arrivals { duration: SECOND * 4, ..Arrivals::at(load, cycle) };
-        let successes = arrivals.run(&scenario, |number| {
-            let store = stores[number % stores.len()].clone();
-            let permit = admissions[number % stores.len()].admit(2 * permits as usize);
-            let clock = scenario.cluster.clock();
-            async move {
-                let Some(_permit) = permit else { return false };
-                let acquire = match permits {
-                    1 => store.lock("l").acquire(),
-                    _ => store.semaphore("l", permits as usize).acquire(),
-                };
-                let guard = acquire.await.unwrap();
-                clock.sleep(WORK).await;
-                guard.release().await.is_ok()
-            }
-        });
-        arrivals.assert_goodput(cycle, successes, (placement, permits));
     }
 }
 
@@ -689,7 +660,7 @@ fn an_overloaded_client_serves_its_holders_and_the_callers_that_still_wait() {
 fn overloaded_clients_serve_the_capacity_together() {
     for load in sample(2, [1_000, 200, 130]) {
         let scenario = in_regions(builder(7));
-        let stores = Placement::Clients.stores(&scenario);
+        let stores = CLIENTS.stores(&scenario);
         narrow_links(&scenario);
         let arrivals = Arrivals { deadlines: [SECOND; 2], ..Arrivals::at(load, PUT_TIME) };
         let successes = arrivals.run(&scenario, |number| {

@@ -1,11 +1,7 @@
 //! The state that all handles of one node or client share.
 
-use std::any::Any;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-
-use bytes::Bytes;
 
 use super::backlog::Backlogs;
 use super::lag::LagState;
@@ -15,6 +11,9 @@ use super::leases::shared::SharedSessions;
 use crate::base::latch::Latch;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
+
+#[cfg(feature = "serde")]
+type AnyChain = std::sync::Weak<dyn std::any::Any + Send + Sync>;
 
 /// The state that the callers of a backend share with each other. The agent sees only `holders`.
 #[derive(Debug, Default)]
@@ -27,8 +26,8 @@ pub struct CallerState {
     /// How long the latest commit of a call of `transact` has taken.
     pub commit_time: Mutex<Duration>,
     /// The chain of each key that has running calls of `update`. Its type belongs to `api`.
-    #[cfg_attr(not(feature = "serde"), expect(dead_code, reason = "only typed handles update"))]
-    pub update_chains: Mutex<BTreeMap<Bytes, Weak<dyn Any + Send + Sync>>>,
+    #[cfg(feature = "serde")]
+    pub update_chains: Mutex<std::collections::BTreeMap<bytes::Bytes, AnyChain>>,
     pub lag: Mutex<LagState>,
     pub backlogs: Mutex<Backlogs>,
     /// The last result of [`unique_number`](Self::unique_number).

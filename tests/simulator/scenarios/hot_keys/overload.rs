@@ -33,6 +33,7 @@ pub(super) enum Placement {
 }
 
 const CLIENTS: Placement = Placement::Clients(6);
+const PLACEMENTS: [Placement; 3] = [Placement::Follower, Placement::Members, CLIENTS];
 
 impl Placement {
     pub(super) fn stores(self, scenario: &Scenario) -> Vec<Store> {

@@ -10,7 +10,7 @@ const PERIODS: usize = 8;
 
 /// Limits the work in flight to about the amount that was both sent and delivered recently.
 ///
-/// "Recently" means within the last 0.4 election timeouts.
+/// "Recently" means within about the last third of an election timeout.
 ///
 /// Urgent work therefore waits less than half an election timeout for earlier work, even on a slow
 /// link or disk. With a fast receiver, the window doubles with each round trip, like the slow start
@@ -55,12 +55,16 @@ impl SendWindow {
     /// Removes failed work from the window. Unlike a delivery, it does not enlarge the window.
     pub fn on_failed(&mut self, amount: usize) {
         self.on_delivered(amount);
+        // Work ends roughly in order, so the work in flight is newer than the failed work. Work
+        // that is older than all periods no longer counts anyway.
+        let mut newer = self.in_flight;
         let mut rest = amount;
-        // Work ends roughly in order, so the failed work is the oldest.
-        for sent in self.sent.iter_mut().rev() {
-            let part = rest.min(*sent);
-            *sent -= part;
-            rest -= part;
+        for sent in &mut self.sent {
+            let skipped = newer.min(*sent);
+            let failed = rest.min(*sent - skipped);
+            newer -= skipped;
+            rest -= failed;
+            *sent -= failed;
         }
     }
 
@@ -101,6 +105,20 @@ mod tests {
     }
 
     #[test]
+    fn failures_let_the_window_shrink_to_its_minimum() {
+        let mut window = SendWindow::new(10, usize::MAX);
+        window.on_sent(1_000);
+        window.on_delivered(1_000);
+        for millis in (50..=500).step_by(50) {
+            let now = Instant::default().after(Duration::from_millis(millis));
+            window.advance(now, Duration::from_secs(1));
+            window.on_sent(1_000);
+            window.on_failed(1_000);
+        }
+        assert_eq!(window.room(), 10);
+    }
+
+    #[test]
     fn a_steady_stream_keeps_the_window_steady() {
         let mut window = SendWindow::new(0, usize::MAX);
         let rooms = Vec::from_iter((0..2_000).map(|millis| {
@@ -110,6 +128,6 @@ mod tests {
             window.on_delivered(1);
             window.room()
         }));
-        assert!(rooms[400..].iter().all(|room| (350..=400).contains(room)));
+        assert!(rooms[400..].iter().all(|room| (318..=364).contains(room)));
     }
 }

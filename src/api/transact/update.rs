@@ -89,13 +89,16 @@ impl UpdateCall {
         let mut lost_at = None;
         let mut attempts = 0;
         while attempts < max_attempts {
-            let read = match chain.enter(store, &self.key, timeout).await? {
+            let read = match chain.attend(chain.enter(store, &self.key, timeout)).await? {
                 Entered::Alone(read) => read,
                 Entered::Tail(place, seen) => {
                     attempts += 1;
                     let Change { write, result } = change.clone()(seen.value.as_ref());
                     let entry = UpdateEntry { call: self, full_key: &full_key, seen, write };
-                    match entry.confirm(place, lost_at, attempts == max_attempts).await {
+                    match chain
+                        .attend(entry.confirm(place, lost_at, attempts == max_attempts))
+                        .await
+                    {
                         Ok(Verdict::Confirmed(revision)) => {
                             let header = Header::new(store, revision);
                             return Ok(TransactResponse { header, value: result, attempts });

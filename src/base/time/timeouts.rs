@@ -101,7 +101,7 @@ pub const OBSTACLE_LOG: Factor = ONE.times(3);
 // ---- transfers and disks
 
 /// A send window counts the work of eight periods of this length.
-pub const SEND_PERIOD: Factor = ratio(1, 20);
+pub const SEND_PERIOD: Factor = ratio(1, 22);
 /// The leader waits about this long before it repeats the same entries to a full disk again.
 pub const REPEAT_APPEND: Factor = ratio(1, 4);
 /// The longest wait before a message of a transfer counts as lost.

@@ -4,7 +4,7 @@
 //! holder of the tail or of an entry hangs, the others begin a new round without it.
 
 use std::any::Any;
-use std::mem::replace;
+use std::mem::{DropGuard, replace};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
@@ -112,6 +112,19 @@ impl Chain {
                 }
             }
         })
+    }
+
+    /// Runs `steps` of a call. If the last call of the chain is dropped, the queue of the key
+    /// learns that, and can serve newer callers first.
+    pub(super) async fn attend<T>(self: &Arc<Self>, steps: impl Future<Output = T>) -> T {
+        let unfinished = DropGuard::new(self, |chain| {
+            if !chain.is_shared() {
+                chain.state.lock().turn.has_ended = false;
+            }
+        });
+        let output = steps.await;
+        DropGuard::dismiss(unfinished);
+        output
     }
 
     async fn wait_for_tail(self: &Arc<Self>, deadline: Instant) -> Result<Option<ChainPlace<'_>>> {

@@ -256,6 +256,22 @@ fn updates_under_overload_do_at_least_as_well_as_transact() {
     }
 }
 
+/// HLP-35, TXN-30: Each client has at most one call, so no updates commit together.
+#[test]
+fn the_lone_updates_of_many_clients_get_their_turns_in_time() {
+    let scenario = in_regions(builder(7));
+    let stores = Placement::Clients(24).stores(&scenario);
+    scenario.wait(stores[0].typed().put("k", 0)).unwrap();
+    let cycle = cycle(CLIENTS, Duration::ZERO);
+    let arrivals = Arrivals { duration: SECOND * 5, ..Arrivals::at(200, cycle) };
+    let successes = arrivals.run(&scenario, |number| {
+        let update =
+            stores[number % stores.len()].typed().update("k", |count: &mut u64| *count += 1);
+        update.map(|result| result.is_ok())
+    });
+    arrivals.assert_goodput(cycle, successes, "lone updates");
+}
+
 /// Callers that increment the key in a loop, and the latencies of their calls.
 struct PatientCallers(Arc<Mutex<Vec<Result<Duration>>>>);
 
@@ -468,10 +484,8 @@ fn an_overloaded_write_queue_serves_the_callers_that_still_wait() {
         let store = host.on_follower(&scenario);
         narrow_links(&scenario);
         let patient = Arc::new(Mutex::new(None));
-        // The window grows until writes are too late, and then the writes in flight are wasted.
-        let goodput = if (deadline, load) == (500, 130) { 0.75 } else { 0.8 };
         let deadlines = [MS * deadline; 2];
-        let arrivals = Arrivals { deadlines, goodput, ..Arrivals::at(load, PUT_TIME) };
+        let arrivals = Arrivals { deadlines, ..Arrivals::at(load, PUT_TIME) };
         let successes = arrivals.run(&scenario, |number| {
             if number == arrivals.count() as usize / 2 {
                 let put = store.put("patient", vec![0; PUT_BYTES]).timeout(SECOND * 4);

@@ -30,6 +30,10 @@ enum TicketStage {
     Queued(Request),
     /// The caller has its turn, but waits to show whether it has a deadline.
     Probed,
+    /// The turn has begun at this time, but the caller has no guard yet.
+    Granted(Instant),
+    /// The request has failed, which says nothing about the load.
+    Failed,
     Holding {
         since: Instant,
         is_released: bool,
@@ -65,6 +69,10 @@ impl BacklogTicket {
         self.backlog.change(|backlog, now| backlog.defer(now, self.id, self.requested_at, queue))
     }
 
+    pub(crate) fn is_in_backlog(&self) -> bool {
+        self.backlog.shared.lock().is_waiting(self.id)
+    }
+
     /// Returns the number of callers that wait in the backlog.
     pub(crate) fn backlog_len(&self) -> usize {
         self.backlog.shared.lock().len()
@@ -96,7 +104,18 @@ impl BacklogTicket {
             // If the backend has ended, the guard is lost, and its caller learns that.
             let _ = pause(&self.backlog.store, span).await;
         }
-        self.stage = TicketStage::Holding { since: self.backlog.store.now(), is_released: false };
+        self.stage = TicketStage::Granted(self.backlog.store.now());
+    }
+
+    /// Records that the caller has received its guard.
+    pub(crate) fn on_guard(&mut self) {
+        if let TicketStage::Granted(since) = self.stage {
+            self.stage = TicketStage::Holding { since, is_released: false };
+        }
+    }
+
+    pub(crate) fn on_failure(mut self: Box<Self>) {
+        self.stage = TicketStage::Failed;
     }
 
     /// Records that the caller has waited for the end of its turn.
@@ -134,6 +153,11 @@ impl Drop for BacklogTicket {
                     backlog.remove(self.id);
                     backlog.on_give_up(now, age);
                 }
+                TicketStage::Granted(_) => {
+                    backlog.on_give_up(now, age);
+                    backlog.on_missed_turn(now);
+                }
+                TicketStage::Failed => backlog.remove(self.id),
                 TicketStage::Probed => backlog.on_probe_dropped(now, age),
                 TicketStage::Holding { since, is_released } => {
                     let hold = now.since(since);

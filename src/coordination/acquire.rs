@@ -21,10 +21,10 @@ use crate::error::Result;
 /// semaphores, by [`campaign`](crate::election::Election::campaign), and by
 /// [`enter`](crate::barrier::DoubleBarrier::enter).
 ///
-/// The caller enters the wait queue when the request is first polled. That costs one write. If the
-/// request is dropped or times out, the caller leaves the queue in the background, even if its turn
-/// has come. To keep the position in a loop with `select!`, create the request before the loop and
-/// poll it by `&mut`. Options have no effect after the first poll.
+/// The caller enters the wait queue when the request is first polled, except under overload.
+/// That costs one write. If the request is dropped or times out, the caller leaves the queue in the
+/// background, even if its turn has come. To keep the position in a loop with `select!`, create the
+/// request before the loop and poll it by `&mut`. Options have no effect after the first poll.
 ///
 /// ```
 /// # futures_executor::block_on(async {
@@ -46,8 +46,12 @@ use crate::error::Result;
 /// Callers get a lock in the order of their arrival. But if more arrive than the lock can serve,
 /// each of them would get its turn just as it gives up. A process detects such turns, and then lets
 /// its callers wait in a *backlog*, from which the newest ones enter the queue. The lock keeps
-/// serving about its capacity, and the other callers time out or are dropped. A caller that waits
-/// twice as long as those goes first.
+/// serving about its capacity, and the other callers time out or are dropped. Callers that have
+/// waited for twice the usual deadline get every second place, in their order.
+///
+/// A deadline can also end a handler while it holds the lock. If guards are dropped early at equal
+/// ages, the next caller receives its guard up to one hold late, which shows whether it has such a
+/// deadline. A handler that calls [`release`](LockGuard::release) never causes that delay.
 ///
 /// This applies to locks, semaphores and the writers of read-write locks. A lock with
 /// [etcd's layout](crate::lock::Lock::etcd_layout), a try, and a request through the
@@ -141,7 +145,7 @@ impl AcquireRequest {
                     }
                 }
             };
-            finish(request.acquire(session, context, take_turn).await)
+            finish(caller.finish(request.acquire(session, context, take_turn).await))
         });
         if is_try {
             return call.waits_until("the attempt completed").refuse_zero_timeout(REMOVE_TIMEOUT);

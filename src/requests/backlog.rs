@@ -172,7 +172,8 @@ impl Backlog {
     ) -> Option<oneshot::Receiver<()>> {
         let overload = self.overload.as_mut()?;
         let age = now.since(requested_at);
-        let turn = self.detector.complete_hold().unwrap_or(self.patience / 4).max(queue.round_trip);
+        let hold = self.detector.complete_hold().unwrap_or(self.patience / 4);
+        let turn = hold.max(queue.round_trip).min(self.patience);
         let ahead = queue.entries.saturating_add(1).saturating_sub(self.permits);
         let wait = turn.saturating_mul(u32::try_from(ahead).unwrap_or(u32::MAX))
             / u32::try_from(self.permits).unwrap_or(u32::MAX);
@@ -192,6 +193,10 @@ impl Backlog {
         overload.paused_until = now.after(pause.min(self.patience));
         self.queued.remove(&id);
         Some(self.insert(id, requested_at))
+    }
+
+    pub fn is_waiting(&self, id: CallerId) -> bool {
+        self.waiting.contains_key(&id)
     }
 
     /// Returns the number of callers that wait here.
@@ -242,7 +247,7 @@ impl Backlog {
 
     /// Records that the turn of a caller has come after it had given up.
     pub fn on_missed_turn(&mut self, now: Instant) {
-        self.detector.on_waste();
+        self.detector.on_missed_turn();
         self.check_overload(now);
     }
 
@@ -261,7 +266,7 @@ impl Backlog {
     /// Records the end of a turn.
     pub fn on_turn_ended(&mut self, turn: HeldTurn) {
         if self.detector.on_turn_ended(turn) {
-            self.note_give_up(turn.ended_at, turn.age);
+            // The handler may have finished, so its age says nothing about the patience.
             return self.check_overload(turn.ended_at);
         }
         let Some(overload) = &mut self.overload else { return };
@@ -273,7 +278,7 @@ impl Backlog {
     }
 
     fn check_overload(&mut self, now: Instant) {
-        if self.detector.is_overloaded() {
+        if self.detector.is_overloaded() && !self.patience.is_zero() {
             self.overload.get_or_insert(Overload { entered_at: now, ..Overload::default() });
         }
     }

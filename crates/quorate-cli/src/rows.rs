@@ -373,8 +373,8 @@ pub(crate) fn brief_lock(entry: &LockEntry) -> Row {
         None => "waits".to_owned(),
     };
     let contender = &entry.contender;
-    if let backlog @ 1.. = contender.backlog() {
-        state += &format!(", {backlog} more wait");
+    if !entry.is_holder && contender.backlog() > 0 {
+        state += &format!(", backlog {}", contender.backlog());
     }
     let mut owner = match (&contender.member_name, &contender.client) {
         (Some(member), _) => format!("member {member}"),

@@ -18,7 +18,7 @@ use crate::error::Result;
 pub(in crate::coordination) struct LockCaller {
     /// `None` if the caller neither waits in the backlog nor reports to it.
     requested_at: Option<Instant>,
-    /// The ticket with which the caller has left the backlog, until it has an entry.
+    /// `None` if the caller has neither passed the backlog nor had to wait.
     ticket: Mutex<Option<Box<BacklogTicket>>>,
 }
 
@@ -43,12 +43,13 @@ impl LockCaller {
         else {
             return Ok(Self { requested_at: Some(now), ticket: Mutex::new(None) });
         };
-        // The caller has no token yet.
-        context.note_contention(Revision::default());
         let leave = leave_backlog(&request.queue, &ticket, admission, context);
         // After a stop has begun, the attempt to enter reports it.
         let leave = async { run_unless(guards_stopping(store).wait(), leave).await.or(Ok(())) };
-        Box::pin(session.run(leave)).await?;
+        if let Err(error) = Box::pin(session.run(leave)).await {
+            ticket.on_failure();
+            return Err(error);
+        }
         if let backlog @ 1.. = ticket.backlog_len() {
             request.options.value = Bytes::from(backlog.to_string());
         }
@@ -68,13 +69,37 @@ impl LockCaller {
             let direct = || BacklogTicket::direct(&queue.store, &queue.directory, requested_at);
             let query = guard.entry().query(EntryRole::Waiter)?;
             ticket.get_or_insert_with(direct).on_queued(NextTurn { query });
+            // On a client, the reads at the grant take a further round trip.
+            context.note_contention(guard.token());
         }
-        let guard = request.take_turn(guard, context).await?;
-        let Some(mut ticket) = ticket else { return Ok(guard) };
-        // On a client, the reads at the grant take a further round trip.
-        context.note_contention(guard.token());
-        ticket.begin_turn().await;
-        Ok(guard.with_ticket(ticket))
+        let result = request.take_turn(guard, context).await;
+        match ticket {
+            Some(ticket) if result.is_err() => ticket.on_failure(),
+            Some(mut ticket) => {
+                ticket.begin_turn().await;
+                *self.ticket.lock() = Some(ticket);
+            }
+            None => {}
+        }
+        result
+    }
+
+    /// Passes the ticket on to the guard, if the request has succeeded.
+    pub(in crate::coordination) fn finish<T>(
+        &self,
+        result: Result<(LockGuard, T)>,
+    ) -> Result<(LockGuard, T)> {
+        let Some(mut ticket) = self.ticket.lock().take() else { return result };
+        match result {
+            Ok((guard, reads)) => {
+                ticket.on_guard();
+                Ok((guard.with_ticket(ticket), reads))
+            }
+            Err(error) => {
+                ticket.on_failure();
+                Err(error)
+            }
+        }
     }
 }
 
@@ -85,7 +110,15 @@ async fn leave_backlog(
     mut admission: oneshot::Receiver<()>,
     context: &CallContext,
 ) {
-    while admission.await.is_ok() {
+    loop {
+        if ticket.is_in_backlog() {
+            // The caller has no token yet.
+            context.note_contention(Revision::default());
+            context.note_obstacle("under overload".to_owned());
+        }
+        if admission.await.is_err() {
+            return;
+        }
         let count = queue.store.range(queue.range()).include_reserved().count_only().serializable();
         // The attempt to enter reports any error, or waits through an outage.
         let Ok(counted) = context.run(count).await else { return };

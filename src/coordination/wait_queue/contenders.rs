@@ -185,11 +185,15 @@ impl Contender {
     /// Returns how many further callers were waiting in this caller's process when it entered.
     ///
     /// Such callers have no key in the queue. There are none unless the lock is
-    /// [overloaded](crate::lock::Acquire#overload).
+    /// [overloaded](crate::lock::Acquire#overload). The entries of one process count the same
+    /// callers, so use only the newest one. The sum is an estimate, because a process that finds
+    /// the queue too long has no entry for a while.
     ///
     /// ```
     /// # fn example(contenders: quorate::lock::Contenders) {
-    /// let waiting: usize = contenders.waiters.iter().map(|waiter| 1 + waiter.backlog()).sum();
+    /// let backlogs = contenders.waiters.iter().map(|waiter| (waiter.lease, waiter.backlog()));
+    /// let newest = std::collections::BTreeMap::from_iter(backlogs);
+    /// let waiting = contenders.waiters.len() + newest.values().sum::<usize>();
     /// # }
     /// ```
     #[must_use]

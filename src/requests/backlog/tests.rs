@@ -96,6 +96,36 @@ fn a_deadline_with_jitter_is_detected_and_its_late_callers_end_no_overload() {
     }
 }
 
+fn dropped_turn(age: u64, hold: u64) -> HeldTurn {
+    HeldTurn { ended_at: at(1_000), age: ms(age), hold: ms(hold), is_released: false }
+}
+
+/// REC-126: Another holder of the semaphore returns early before the missed turn is known.
+#[test]
+fn one_give_up_counts_only_once() {
+    let mut backlog = Backlog::default();
+    backlog.on_turn_ended(HeldTurn { is_released: true, ..dropped_turn(100, 30) });
+    backlog.on_give_up(at(1_000), ms(100));
+    backlog.on_turn_ended(dropped_turn(80, 0));
+    backlog.on_missed_turn(at(1_000));
+    assert!(backlog.overload.is_none());
+}
+
+/// REC-125
+#[test]
+fn short_and_long_holds_change_neither_the_patience_nor_the_admission() {
+    let mut backlog = overloaded();
+    backlog.on_turn_ended(HeldTurn { is_released: true, ..dropped_turn(100, 30) });
+    backlog.on_give_up(at(1_000), ms(500));
+    backlog.on_turn_ended(dropped_turn(80, 10));
+    assert_eq!(backlog.patience, ms(500));
+
+    backlog.on_turn_ended(HeldTurn { is_released: true, ..dropped_turn(5_100, 5_000) });
+    let (id, _) = backlog.add(at(1_000), 1).unwrap();
+    let queue = QueueLength { entries: 3, round_trip: ms(20) };
+    assert!(backlog.defer(at(1_000), id, at(1_000), queue).is_none());
+}
+
 /// Returns a backlog whose callers have given up after 500 ms, at the time 1,000.
 fn overloaded() -> Backlog {
     let mut backlog = Backlog::default();

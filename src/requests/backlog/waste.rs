@@ -23,6 +23,9 @@ const OVERLOAD_SCORE: u32 = 2 * WASTE_WEIGHT;
 /// Each turn takes this part off the highest age, so that a patient caller hides no deadline.
 const PEAK_DECAY: u32 = 512;
 
+/// The estimate of a hold can grow by this much even if it is zero.
+const MIN_GROWTH: Duration = Duration::from_millis(10);
+
 /// A turn that a caller has received.
 #[derive(Clone, Copy, Debug)]
 pub struct HeldTurn {
@@ -46,18 +49,32 @@ pub(super) struct WasteDetector {
     dropped: Option<HeldTurn>,
     /// An age just after the deadline that the latest turns suggest.
     probe_age: Option<Duration>,
-    /// Whether a waiting caller has given up since the last dropped guard or wasted turn.
-    has_give_up: bool,
+    give_up: GiveUp,
+}
+
+/// What the latest give-up of a waiting caller has contributed. It may count only once.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum GiveUp {
+    #[default]
+    None,
+    Uncounted,
+    /// A short hold has counted for it.
+    Counted,
 }
 
 impl WasteDetector {
     pub(super) fn on_give_up(&mut self) {
-        self.has_give_up = true;
+        self.give_up = GiveUp::Uncounted;
     }
 
-    pub(super) fn on_waste(&mut self) {
+    pub(super) fn on_missed_turn(&mut self) {
+        if std::mem::take(&mut self.give_up) != GiveUp::Counted {
+            self.on_waste();
+        }
+    }
+
+    fn on_waste(&mut self) {
         self.score = (self.score + WASTE_WEIGHT).min(OVERLOAD_SCORE);
-        self.has_give_up = false;
     }
 
     /// Returns how long a caller that gets its turn at `age` must wait as a probe.
@@ -95,14 +112,19 @@ impl WasteDetector {
     }
 
     fn on_complete(&mut self, turn: HeldTurn) {
-        self.complete_hold = Some(turn.hold);
+        // One long hold says little about the next ones.
+        let most = self.complete_hold.map_or(turn.hold, |hold| hold * 2 + MIN_GROWTH);
+        self.complete_hold = Some(turn.hold.min(most));
         self.peak_age = self.peak_age.max(turn.age);
     }
 
     fn on_drop(&mut self, turn: HeldTurn) -> bool {
         let is_short = self.is_short(turn);
-        if std::mem::take(&mut self.has_give_up) && is_short {
-            return true;
+        if self.give_up == GiveUp::Uncounted {
+            self.give_up = if is_short { GiveUp::Counted } else { GiveUp::None };
+            if is_short {
+                return true;
+            }
         }
         let Some(previous) = self.dropped.replace(turn) else { return false };
         let shortfall = self.complete_hold.unwrap_or_default().saturating_sub(turn.hold);
@@ -136,6 +158,6 @@ impl WasteDetector {
 
     pub(super) fn forget_waste(&mut self) {
         self.score = 0;
-        self.has_give_up = false;
+        self.give_up = GiveUp::None;
     }
 }

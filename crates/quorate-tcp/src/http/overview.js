@@ -192,7 +192,7 @@ function contenders(all) {
     held && [" ", word(held.is_lower_bound ? "for at least " : "for ", span(held.duration.secs))],
     " ",
     word("(lease ", lease, ")"),
-    backlog ? [" ", word("and ", String(backlog), " more waiting there")] : null,
+    backlog && !held ? [" ", word("with a backlog of ", String(backlog))] : null,
   ]);
   return firstLines(lines, all.length, "quorate locks");
 }

@@ -44,12 +44,15 @@ enum Ending {
 struct Handler {
     primitive: Primitive,
     work: Duration,
+    /// Whether the work varies between a third and five thirds of `work`.
+    varies: bool,
     ending: Ending,
 }
 
 const HANDLER: Handler = Handler {
     primitive: Primitive::Lock,
     work: Duration::from_millis(30),
+    varies: false,
     ending: Ending::Release,
 };
 
@@ -72,7 +75,8 @@ impl Handler {
         }
         let (guard, _) = acquire.await?;
         let token = guard.token().get();
-        clock.sleep(self.work).await;
+        let thirds = if self.varies { [3, 1, 5, 2, 4, 5, 1][number % 7] } else { 3 };
+        clock.sleep(self.work * thirds / 3).await;
         if self.ending != Ending::Drop {
             guard.release().then(Op::put("k", token.to_string())).await?;
         }
@@ -244,6 +248,16 @@ fn an_overloaded_lock_serves_random_arrivals() {
     for (case, load) in sample(7, cases) {
         case.assert_goodput(load);
     }
+}
+
+/// REC-124
+#[test]
+fn an_overloaded_lock_serves_varying_work() {
+    let cases = [Ending::Drop, Ending::Release].map(|ending| {
+        let handler = Handler { varies: true, ending, ..HANDLER };
+        [[500; 2], [2_000; 2]].map(|deadlines| Case { handler, deadlines, ..CASE })
+    });
+    assert_goodput(16, cases.as_flattened());
 }
 
 /// REC-124: One caller of each client would wait for three times the deadline.
@@ -471,4 +485,18 @@ fn the_callers_in_a_backlog_end_with_their_node() {
     scenario.cluster.crash(&scenario.others[0]).unwrap();
     scenario.run(MS * 10);
     assert_eq!(*results.lock(), [Err(ErrorKind::Closed); 5]);
+}
+
+/// REC-125
+#[test]
+fn a_caller_in_a_backlog_ends_with_its_own_session() {
+    let scenario = in_regions(builder(7));
+    let (store, _guard, results) = with_backlog(&scenario);
+    let session = scenario.wait(store.session(SECOND * 10)).unwrap();
+    let mut acquire = store.lock("l").acquire().session(&session);
+    assert!(poll_once(&mut acquire).is_pending());
+    let began = scenario.cluster.clock().now();
+    scenario.wait(store.revoke(session.lease())).unwrap();
+    assert_eq!(scenario.wait(acquire).unwrap_err().kind(), ErrorKind::Lost);
+    assert!(scenario.cluster.clock().now() - began < MS * 100 && results.lock().is_empty());
 }

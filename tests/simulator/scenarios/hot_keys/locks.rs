@@ -329,6 +329,27 @@ fn no_process_starves_beside_a_flood_of_another() {
     assert!(counts.iter().all(|count| *count >= 40), "{counts:?}");
 }
 
+/// REC-125: The queue has room for only a few of the clients at a time.
+#[test]
+fn none_of_twenty_clients_starves() {
+    for interval in sample(2, [MS * 50, MS * 10]) {
+        let scenario = in_regions(builder(7));
+        let stores = Placement::Clients(20).stores(&scenario);
+        let counts = Arc::new(Mutex::new([0; 20]));
+        let arrivals = Arrivals { duration: SECOND * 20, ..Arrivals::at(100, interval) };
+        arrivals.run(&scenario, |number| {
+            let request = HANDLER.request(&scenario, &stores, number);
+            let counts = Arc::clone(&counts);
+            async move {
+                let has_succeeded = request.await;
+                counts.lock()[number % 20] += u32::from(has_succeeded && number >= 100);
+                has_succeeded
+            }
+        });
+        assert!(counts.lock().iter().all(|count| *count > 0), "{interval:?}: {:?}", counts.lock());
+    }
+}
+
 /// Lets 30 patient callers arrive faster than the lock serves them, and checks their order.
 fn assert_order_of_arrival(scenario: &Scenario, stores: &[Store], handler: Handler) {
     let tokens = Arc::new(Mutex::new(vec![0; 30]));

@@ -2,12 +2,14 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"log"
 	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"google.golang.org/grpc/metadata"
 )
 
 // This file measures the overload of a lock that ../src/overload.rs describes.
@@ -28,7 +30,10 @@ func newSessionPool(client *clientv3.Client, size int) sessionPool {
 func (pool sessionPool) serve(arrival time.Time, succeed func()) {
 	session := <-pool
 	defer func() { pool <- session }()
-	request, cancel := context.WithDeadline(ctx, arrival.Add(deadline))
+	// Other metadata gives the session its own watch stream. In the process of a member, a stream
+	// deadlocks if many of its watchers are cancelled together.
+	own := metadata.AppendToOutgoingContext(ctx, "session", fmt.Sprint(session.Lease()))
+	request, cancel := context.WithDeadline(own, arrival.Add(deadline))
 	defer cancel()
 	lock := newCounterLock(session)
 	err := incrementLocked(request, lock)

@@ -114,12 +114,12 @@ impl BacklogTicket {
         }
     }
 
-    pub(crate) fn on_failure(mut self: Box<Self>) {
+    pub(crate) fn on_failure(mut self) {
         self.stage = TicketStage::Failed;
     }
 
     /// Records that the caller has waited for the end of its turn.
-    pub(crate) fn on_released(mut self: Box<Self>) {
+    pub(crate) fn on_released(mut self) {
         if let TicketStage::Holding { is_released, .. } = &mut self.stage {
             *is_released = true;
         }

@@ -49,9 +49,9 @@ use crate::error::Result;
 /// serving about its capacity, and the other callers time out or are dropped. Callers that have
 /// waited for twice the usual deadline get every second place, in their order.
 ///
-/// A deadline can also end a handler while it holds the lock. If guards are dropped early at equal
-/// ages, the next caller receives its guard up to one hold late, which shows whether it has such a
-/// deadline. A handler that calls [`release`](LockGuard::release) never causes that delay.
+/// A handler that is cancelled drops its guard, but so does a handler that returns early. To tell
+/// them apart, a process occasionally delays one guard by up to the usual time of a hold, and sees
+/// whether that caller gives up. That happens only after guards were dropped unusually early.
 ///
 /// This applies to locks, semaphores and the writers of read-write locks. A lock with
 /// [etcd's layout](crate::lock::Lock::etcd_layout), a try, and a request through the

@@ -35,7 +35,8 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// still has its own revision, event and result.
     ///
     /// A function that blocks, or a call that is no longer polled, delays the other updates of its
-    /// key once, by a quarter of an election timeout and two commits.
+    /// key once, by a quarter of an election timeout and two commits. A panic of `change` reaches
+    /// only its own caller, and writes nothing. A call that is dropped may still commit.
     ///
     /// # Errors
     ///
@@ -112,7 +113,8 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     ///
     /// Unless `change` refuses, the call then creates the key. With a `ttl`, the key expires that
     /// long after its creation, like a [put with a TTL](crate::kv::Put::ttl). Later updates do not
-    /// extend that time, and an existing key keeps its lease or has none.
+    /// extend that time, and an existing key keeps its lease or has none. A shorter `ttl` than the
+    /// [minimum of a lease](crate::lease::Grant), by default 1.5 s, is raised to that minimum.
     ///
     /// # Errors
     ///

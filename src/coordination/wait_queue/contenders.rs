@@ -191,8 +191,9 @@ impl Contender {
     ///
     /// ```
     /// # fn example(contenders: quorate::lock::Contenders) {
-    /// let backlogs = contenders.waiters.iter().map(|waiter| (waiter.lease, waiter.backlog()));
-    /// let newest = std::collections::BTreeMap::from_iter(backlogs);
+    /// let entries = contenders.holders.iter().chain(&contenders.waiters);
+    /// let backlogs = entries.map(|entry| (entry.lease, entry.backlog()));
+    /// let newest: std::collections::BTreeMap<_, _> = backlogs.collect();
     /// let waiting = contenders.waiters.len() + newest.values().sum::<usize>();
     /// # }
     /// ```

@@ -14,11 +14,13 @@ fn at(millis: u64) -> Instant {
 /// The time from the end of one turn until the next grant, in milliseconds.
 const HANDOVER: u64 = 20;
 
+/// Returns the duration of the turn with a given number, and whether its caller releases.
+type Work<'a> = &'a dyn Fn(u64) -> (u64, bool);
+
 /// Serves patient callers of `processes` in their order, and returns the time share of probes.
 ///
-/// `work` returns the duration of a turn, and whether the caller releases. Each caller then repeats
-/// its request.
-fn share_of_probes(processes: usize, callers: usize, work: impl Fn(u64) -> (u64, bool)) -> f64 {
+/// Each caller repeats its request after its turn.
+fn share_of_probes(processes: usize, callers: usize, work: Work<'_>) -> f64 {
     let mut backlogs = Vec::from_iter((0..processes).map(|_| Backlog::default()));
     let mut queue = VecDeque::from_iter((0..callers).map(|caller| (caller % processes, 0)));
     let mut now = 0;
@@ -50,7 +52,7 @@ fn guards_that_finished_handlers_drop_are_no_overload_and_cause_few_probes() {
     let returns_early = |percent, is_released| {
         move |number| if scatter(number, 100) < percent { (0, false) } else { (30, is_released) }
     };
-    let handlers: [(&str, &dyn Fn(u64) -> (u64, bool)); 8] = [
+    let handlers: [(&str, Work<'_>); 8] = [
         ("equal work", &|_| (30, false)),
         ("varying work", &|number| (scatter(number, 60), false)),
         ("the stock runs out", &|number| if number < 20 { (30, true) } else { (0, false) }),

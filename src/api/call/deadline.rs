@@ -30,7 +30,7 @@ pub(super) struct CallTimeout {
     pub(super) deadline: Instant,
     pub(super) goal: &'static str,
     pub(super) obstacle: Option<Obstacle>,
-    /// The token of the caller's entry, while it waits for its turn in a wait queue.
+    /// The token of the caller's entry, while it waits in a wait queue. 0 in a backlog.
     pub(super) queued_token: Mutex<Option<Revision>>,
     /// What the steps of the call have last found in their way.
     pub(super) noted_obstacle: Mutex<Option<String>>,
@@ -48,11 +48,13 @@ impl CallTimeout {
         let Some(obstacle) = &self.obstacle else { return Error::new(ErrorKind::Timeout, text) };
         let token = *self.queued_token.lock();
         let obstacle = obstacle(token);
-        if token.is_some() {
+        let lag = describe_lag(&self.store, Duration::ZERO);
+        // A lagging backend misses its turns, which fills its backlog although the lock is free.
+        if token.is_some_and(|token| token != Revision::default() || lag.is_none()) {
             return Error::contended(format!("{text}: {obstacle}"));
         }
-        let cause = describe_lag(&self.store, Duration::ZERO)
-            .unwrap_or_else(|| format!("the cluster has not responded in time; {obstacle}"));
+        let cause =
+            lag.unwrap_or_else(|| format!("the cluster has not responded in time; {obstacle}"));
         Error::new(ErrorKind::Timeout, format!("{text}: {cause}"))
     }
 }
